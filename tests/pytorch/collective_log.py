@@ -12,6 +12,7 @@ from typing import Any
 from unittest import mock
 
 import torch.distributed as dist
+from scape._comm import grouped
 from scape._comm.communicator import Communicator
 
 COLLECTIVES = (
@@ -81,9 +82,23 @@ def logged() -> Iterator[list[Call]]:
         is_coalesced = bool(dist.distributed_c10d._world.pg_coalesce_state)
         return note(name, arguments, None if is_coalesced else work)
 
-    def post(comm: Communicator, mailbox: Any, kind: str, sent: Any, targets: Any) -> object:
+    def post(
+        comm: Communicator, mailbox: Any, kind: str, sent: Any, targets: Any, holds: bool = False
+    ) -> object:
         arguments = {"group": comm.group, "posted": sum(len(targets[p]) for p in mailbox.peers)}
-        return note(POSTED[kind], arguments, original_post(comm, mailbox, kind, sent, targets))
+        transfer = original_post(comm, mailbox, kind, sent, targets, holds)
+        return note(POSTED[kind], arguments, transfer)
+
+    def gather_each(wholes: Any, owns: Any, group: Any, async_op: bool) -> object:
+        for whole in wholes:
+            note("all_gather_into_tensor", {"output": whole, "group": group}, None)
+        return original_gather_each(wholes, owns, group, async_op)
+
+    def broadcast_each(pieces: Any, group: Any, async_op: bool) -> object:
+        for tensor, rank in pieces:
+            source = dist.get_global_rank(group, rank)
+            note("broadcast", {"tensor": tensor, "src": source, "group": group}, None)
+        return original_broadcast_each(pieces, group, async_op)
 
     def note(name: str, arguments: dict[str, Any], work: Any) -> object:
         ranks = dist.get_process_group_ranks(arguments.get("group") or dist.group.WORLD)
@@ -92,6 +107,11 @@ def logged() -> Iterator[list[Call]]:
         return calls[-1] if calls[-1].pending else None
 
     wrappers: dict[str, Any] = {n: partial(call, n, getattr(dist, n)) for n in COLLECTIVES}
-    original_post = Communicator._post
-    with mock.patch.multiple(dist, **wrappers), mock.patch.object(Communicator, "_post", post):
+    original_post, original_gather_each = Communicator._post, grouped.all_gather_each
+    posting = mock.patch.object(Communicator, "_post", post)
+    original_broadcast_each = grouped.broadcast_each
+    in_nodes = mock.patch.multiple(
+        grouped, all_gather_each=gather_each, broadcast_each=broadcast_each
+    )
+    with mock.patch.multiple(dist, **wrappers), posting, in_nodes:
         yield calls

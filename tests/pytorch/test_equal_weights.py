@@ -1,13 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The constructor sends only the tensors that differ between the ranks."""
+"""The constructor and regroup() send only the weights that differ, and each once per node."""
 
 from unittest import mock
 
 import machine
+import pytest
 import scape
+import socket_bytes
 import torch
 import torch.distributed as dist
-from scape._comm import hashes
+from regrouping import everyone
+from scape._comm import hashes, progress
 from scape._comm.communicator import Communicator
 
 LENGTH = 1 << 13
@@ -31,6 +34,83 @@ def start():
 
 def test_only_unequal_weights_travel_frozen_or_not(ranks):
     ranks(3, start)
+
+
+def large_model(seed):
+    """Has 6 MB of trained weights and 6 MB of frozen ones, in tensors of odd lengths."""
+    torch.manual_seed(seed)
+    shapes = [(1 << 20) + 1, (701, 749), 3, ()] * 2
+    model = torch.nn.ParameterList(torch.randn(shape).to(machine.device()) for shape in shapes)
+    model[4:].requires_grad_(False)
+    return model
+
+
+def copies_between_nodes(width, action):
+    """Returns how many copies of the model each node has sent to the others during `action`."""
+    before = socket_bytes.connections()
+    action()
+    sent = {ends: size - before.get(ends, 0) for ends, size in socket_bytes.connections().items()}
+    every = everyone(sent)
+    node_of = {ends[::-1]: rank // width for rank, each in enumerate(every) for ends in each}
+    copies, size = [0.0] * (len(every) // width), sum(p.nbytes for p in large_model(0))
+    for rank, each in enumerate(every):
+        node = rank // width
+        copies[node] += sum(n for ends, n in each.items() if node_of.get(ends, node) != node) / size
+    return copies
+
+
+def first_weights(width):
+    model, made = large_model(dist.get_rank()), []
+    options = {"model": model, "ranks_per_node": width, "transport": "host", "delay": 1}
+    copies = copies_between_nodes(
+        width, lambda: made.append(scape.SparseAdamW(model.parameters(), **options))
+    )
+    assert all(map(torch.equal, model, large_model(0)))
+    assert 1 <= copies[0] < 1.05 and max(copies) < 1.05, copies
+
+
+@pytest.mark.parametrize(
+    ("count", "width"), [(4, 1), (4, 2), pytest.param(6, 2, marks=pytest.mark.slow)]
+)
+def test_unequal_first_weights_leave_each_node_at_most_once(ranks, count, width):
+    ranks(count, first_weights, width)
+
+
+def newcomers_weights(width):
+    node, nodes = dist.get_rank() // width, range(dist.get_world_size() // width)
+    model = large_model(node)
+    model[0].requires_grad_(False)
+    model[1].requires_grad_(False)
+    groups = [dist.new_group(range(each * width, (each + 1) * width)) for each in nodes]
+    options = {"model": model, "ranks_per_node": width, "transport": "host"}
+    optimizer = scape.SparseAdamW(model.parameters(), process_group=groups[node], **options)
+    if node == 0:
+        sum(p.sum() for p in model).backward()
+        optimizer.step()
+    group = dist.new_group()
+    copies = copies_between_nodes(width, lambda: optimizer.regroup(group))
+    assert all(p.requires_grad or torch.equal(p, q) for p, q in zip(model, large_model(0)))
+    assert 1 <= copies[0] < 1.05 and max(copies) < 1.05, copies
+
+
+@pytest.mark.parametrize(("count", "width"), [(3, 1), (4, 2)])
+def test_frozen_weights_leave_a_node_once_for_all_newcomers(ranks, count, width):
+    ranks(count, newcomers_weights, width)
+
+
+def long_transfers():
+    progress.SECONDS, progress.announce = 0, (lines := []).append
+    model = large_model(dist.get_rank())
+    scape.SparseAdamW(model.parameters(), model=model, transport="host")
+    newcomers_weights(1)
+    return lines
+
+
+def test_long_transfers_show_their_progress(ranks):
+    first, second = map("\n".join, ranks(2, long_transfers))
+    assert "sending rank 0's weights: 6 MB of 6 MB at" in first and "sending" not in second
+    assert "receiving weights and optimizer state: " in second
+    assert "receiving frozen weights and buffers: 13 MB of 13 MB at" in second
 
 
 def test_hashes_tell_similar_tensors_apart(monkeypatch):

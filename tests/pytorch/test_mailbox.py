@@ -18,6 +18,7 @@ from collective_log import logged
 from reference import SPARSE, mlp, ours, train
 from scape._comm import mailbox
 from scape._comm.communicator import Communicator
+from scape._comm.further_connections import open_backends
 from torch.multiprocessing.reductions import StorageWeakRef
 
 pytestmark = pytest.mark.gloo_only("NCCL has no mailbox")
@@ -28,9 +29,12 @@ def agree(group=None, values=(1,)):
     assert all(Communicator(group, torch.device("cpu")).same(values))
 
 
-def exchanges():
+def exchanges(connections):
     mailbox.EAGER_BYTES = 20_000
     rank, box = dist.get_rank(), mailbox.mailbox_of(None)
+    if connections > 1:
+        gather = Communicator(None, torch.device("cpu")).gather_objects
+        box.spread(open_backends(connections, rank, 3, box.timeout(), None, gather), 3000, 0)
 
     def message(*key):
         source = random.Random(str(key))
@@ -39,20 +43,18 @@ def exchanges():
 
     def start(i):
         targets = [memoryview(bytearray(len(message(i, peer, rank)))) for peer in range(3)]
-        return (
-            i,
-            targets,
-            box.start("test", [message(i, rank, peer) for peer in range(3)], targets),
-        )
+        sent = [message(i, rank, peer) for peer in range(3)]
+        return i, targets, box.start("test", sent, targets, holds=i % 5 < 2)
 
     def finish(started):
         i, targets, transfer = started
-        while i % 2 and all(targets) and not transfer.is_completed():
+        while i % 5 > 2 and all(targets) and not transfer.is_completed():
             time.sleep(0.001)
         transfer.wait()
         assert all(targets[peer] == message(i, peer, rank) for peer in box.peers)
 
     kept = random.Random(rank).sample([*map(start, range(4 * mailbox.SLOTS))], 3 * mailbox.SLOTS)
+    box.send_held()
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(finish, kept))
     del kept
@@ -60,8 +62,9 @@ def exchanges():
     assert not box._started
 
 
-def test_exchanges_of_any_length_end_in_any_order_or_are_dropped(ranks):
-    ranks(3, exchanges)
+@pytest.mark.parametrize("connections", [1, 4])
+def test_exchanges_of_any_length_end_in_any_order_or_are_dropped(ranks, connections):
+    ranks(3, exchanges, connections)
 
 
 def distances():

@@ -71,8 +71,10 @@ def test_other_formats_are_refused():
             plain.load_tensors(file.getvalue())
 
 
-def exchange(most_ranks):
-    mailbox.MAX_RANKS, mailbox.EAGER_BYTES = most_ranks, 4096
+def exchange(has_mailbox):
+    mailbox.EAGER_BYTES = 4096
+    if not has_mailbox:
+        mailbox._mailboxes[dist.group.WORLD] = None
     every = [bytes(5000), VALUES, None]
     assert repr(collectives.objects_of(None, every[dist.get_rank()])) == repr(every)
     assert collectives.first_object(None, every[dist.get_rank()]) == every[0]
@@ -80,9 +82,9 @@ def exchange(most_ranks):
 
 
 @pytest.mark.gloo_only
-@pytest.mark.parametrize("most_ranks", [64, 2], ids=["mailbox", "ring"])
-def test_objects_of_unequal_lengths(ranks, most_ranks):
-    ranks(3, exchange, most_ranks)
+@pytest.mark.parametrize("has_mailbox", [True, False], ids=["mailbox", "ring"])
+def test_objects_of_unequal_lengths(ranks, has_mailbox):
+    ranks(3, exchange, has_mailbox)
 
 
 class Phase(str, enum.Enum):

@@ -159,7 +159,7 @@ def primed_sizes(congestion, round_trip, seconds):
     rank, state_of = dist.get_rank(), tcp.state_of
     link = {"congestion": congestion, "round_trip": round_trip * rank}
     tcp.state_of, os.environ[tcp.SWITCH] = lambda s: state_of(s)._replace(**link), "0"
-    priming.FIRST_BYTES, priming.MOST_BYTES = 8, 64
+    priming.FIRST_BYTES, priming.MOST_BYTES, priming.MOST_ROUND_TRIPS = 8, 64, 4
     model, sizes, exchange = mlp(), [], Communicator.exchange
     priming.time = mock.Mock(monotonic=lambda: rank * seconds * len(sizes))
     Communicator.exchange = lambda *args: (sizes.append(sum(args[2])), exchange(*args))[1]
@@ -186,7 +186,7 @@ def test_long_links_with_bbr_are_primed_once_and_within_bounds(ranks, link):
 
 
 def lost_while_priming():
-    priming.FIRST_BYTES, priming._paced_round_trip = 8, lambda _: 0.05
+    priming.FIRST_BYTES, priming._round_trip = 8, lambda _: (0.05, True)
     comm = Communicator(dist.new_group(), machine.device())
     comm.connect(pairwise=True)
     dist.barrier()

@@ -7,6 +7,7 @@ from collections import Counter, deque
 from types import SimpleNamespace
 from unittest import mock
 
+import long_link
 import pytest
 import scape
 import torch
@@ -28,6 +29,9 @@ class Recorder:
     def __init__(self, backend, name, events):
         self._backend, self._name, self._events = backend, name, events
         self._counts, self.options = Counter(), backend.options
+
+    def __getattr__(self, name):
+        return getattr(self._backend, name)
 
     def send(self, tensors, peer, tag):
         return self._note(
@@ -110,6 +114,45 @@ def test_a_step_takes_4_one_way_trips_and_3_without_clipping(ranks, count):
         audited, *steady = (marks[case, step] - marks[case, step - 1] for step in range(8, 12))
         assert 2 <= max(steady) <= (4 if options["max_grad_norm"] else 3), options
         assert audited <= max(steady) + 1, options
+
+
+def record_delayed_steps(is_long):
+    """A long message is striped. Its slots are as large, in proportion, as at real sizes."""
+    events, names = [], itertools.count()
+    make, spread = mailbox.Mailbox.__init__, mailbox.Mailbox.spread
+    mailbox.Mailbox.__init__ = lambda self, backend, *rest: make(
+        self, Recorder(backend, next(names), events), *rest
+    )
+    mailbox.Mailbox.spread = lambda self, backends, stripe_bytes, _: spread(
+        self, [Recorder(each, next(names), events) for each in backends], stripe_bytes, 1 << 20
+    )
+    mailbox.NEAR_SECONDS = 0
+    if is_long:
+        long_link.spread_messages(2 * (dist.get_world_size() - 1), stripe_bytes=128)
+    model = layers(8)
+    options = {"recipe": "recommended", "ramp_steps": 0, "max_grad_norm": 1.0}
+    optimizer = scape.SparseAdamW(model.parameters(), model=model, **options)
+    assert mailbox.mailbox_of(optimizer._replica.comm.group).connections == 1 + is_long
+    for step in range(8):
+        model(torch.randn(4, 128)).square().sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        optimizer._replica.join()
+        events.append(("mark", step))
+    optimizer.deliver()
+    dist.barrier()
+    return events
+
+
+@pytest.mark.parametrize("is_long", [False, True], ids=["short", "long"])
+@pytest.mark.parametrize("count", [4, pytest.param(16, marks=pytest.mark.slow)])
+def test_a_delayed_step_takes_3_one_way_trips_on_any_number_of_ranks(ranks, count, is_long):
+    logs = ranks(count, record_delayed_steps, is_long)
+    marks = replay(logs)
+    assert [marks[step] - marks[step - 1] for step in (6, 7)] == [3, 3]
+    last_two = logs[0][logs[0].index(("mark", 5)) : logs[0].index(("mark", 7))]
+    messages = sum(what == "send" for what, _ in last_two) / 2 / (count - 1)
+    assert messages > 4 if is_long else messages == 4
 
 
 def constructors():

@@ -8,6 +8,7 @@ import signal
 import time
 import zlib
 
+import long_link
 import machine
 import scape
 import torch
@@ -74,6 +75,7 @@ def train(replica, log, *, checkpoint, fast_until, **membership):
     style = f"%(asctime)s replica {replica.number}: %(message)s"
     logging.basicConfig(format=style, force=True)
     logging.getLogger("scape").setLevel(logging.INFO)
+    long_link.spread_messages(connections=6)
     torch.manual_seed(0)
     device = machine.device()
     model = network(48).to(device)

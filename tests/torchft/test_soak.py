@@ -3,7 +3,7 @@
 
 SCAPE_SOAK_SEED chooses the events, and SCAPE_SOAK_EVENTS their number. The script trains with
 damping=8 and delay=1; SCAPE_SOAK_DAMPING=0 replaces damping by a sparsity warm-up. On GPUs,
-SCAPE_SOAK_BACKEND=host sends through the host.
+SCAPE_SOAK_BACKEND=host sends through the host. Over gloo, messages are striped as on a long link.
 """
 
 import gc

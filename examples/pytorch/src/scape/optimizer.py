@@ -358,7 +358,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             if p not in own:
                 expect_present(p, name)
         recipe_parts.leave_off(self._training, "delay", "average_gradients() waits in every step")
-        replicas.broadcast_all(local(p) for p in theirs if p not in own)
+        self._replica.copy_from_first(local(p) for p in theirs if p not in own)
         factor = self._training.options.gradient_divide_factor or replicas.size
         self._replica.add_second(SecondOptimizer(optimizer, replicas, own, factor, model))
 

@@ -6,9 +6,10 @@ from __future__ import annotations
 import ctypes
 import hashlib
 import itertools
-from contextlib import AbstractContextManager, nullcontext
+import threading
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any, Callable, Iterable, Sequence
+from typing import Any, Callable, Iterable, Iterator, Sequence
 
 import torch
 import torch.distributed as dist
@@ -26,6 +27,7 @@ from .heap import off_main_heap
 from .lifeline import PeerError as PeerError
 from .lifeline import link_of
 from .mailbox import NOTHING, Mailbox, Transfer, bytes_of, mailbox_of
+from .mesh import copy_bytes
 from .seals import Sealed, next_number, sealed_bytes
 from .staging import Staging, run_on_copies
 from .staging import Waiter as Waiter
@@ -35,6 +37,7 @@ from .waits import checks_waits, expect_working, wait_for
 PIECE_BYTES = 1 << 26  # of a saved state, on the device at a time
 BATCH_BYTES = 1 << 25  # of tensors that are copied into one broadcast
 COMPARED_BYTES = 1 << 16  # fewer are sent sooner than compared
+HELD_BYTES = 1 << 15  # an all-gather of longer blocks does not wait to share a message
 
 _UNSENT = "a collective was aborted on some rank, and what has arrived is not what was sent"
 
@@ -52,7 +55,7 @@ def _split(memory: memoryview, counts: Sequence[int]) -> list[memoryview]:
     return [memory[end - count : end] for count, end in zip(counts, itertools.accumulate(counts))]
 
 
-def _is_dense(tensor: torch.Tensor) -> bool:
+def is_dense(tensor: torch.Tensor) -> bool:
     strided = type(tensor.detach()) is torch.Tensor and tensor.layout == torch.strided
     return strided and not tensor.is_quantized and 0 not in tensor.stride()
 
@@ -85,6 +88,7 @@ class Communicator:
         self._maxima: list[tuple[Any, torch.Tensor | Sealed, torch.Tensor]] = []  # of any_rank()
         self._staged_maxima: list[tuple[Waiter, torch.Tensor, torch.Tensor]] = []
         self._unsent: torch.Tensor | None = None  # flags that wait for an all-gather to carry them
+        self._holder: int | None = None  # the thread that is inside sharing_messages()
         # A Work points to its backend, which must outlive a destroyed default group.
         self._started_on = group
 
@@ -92,6 +96,26 @@ class Communicator:
         """The group's, if it has one whose slots take `longest` bytes."""
         mailbox = None if self.nccl else mailbox_of(self.group)
         return mailbox if mailbox is not None and longest <= mailbox.capacity else None
+
+    @property
+    def shares_messages(self) -> bool:
+        """Whether collectives can travel in one message per peer, which saves CPU time."""
+        return self._mailbox() is not None
+
+    @contextmanager
+    def sharing_messages(self) -> Iterator[None]:
+        """Lets this thread's short all-gathers in the block share messages. They leave when the
+        thread next waits or starts a longer one, or when the block ends."""
+        self._holder = threading.get_ident()
+        try:
+            yield
+            self._send_held()
+        finally:
+            self._holder = None
+
+    def _send_held(self) -> None:
+        if self._holder == threading.get_ident() and (mailbox := self._mailbox()):
+            mailbox.send_held()
 
     def global_rank(self, rank: int) -> int:
         return dist.get_global_rank(self.group or dist.group.WORLD, rank)
@@ -205,6 +229,8 @@ class Communicator:
             wait_for(self._started_on, [*first, *works], self.carrier)
 
     def _complete(self, works: Sequence[dist.Work], blocks: bool) -> bool:
+        if blocks:
+            self._send_held()
         if not (blocks or all(work.is_completed() for work in works)):
             return False
         self._wait(works)
@@ -219,13 +245,24 @@ class Communicator:
             return self.grouping.start(start) if self.nccl else off_main_heap(start)
 
     def _post(
-        self, mailbox: Mailbox, kind: str, sent: list[memoryview], targets: list[memoryview]
+        self,
+        mailbox: Mailbox,
+        kind: str,
+        sent: list[memoryview],
+        targets: list[memoryview],
+        holds: bool = False,
     ) -> Transfer:
-        transfer = off_main_heap(partial(mailbox.start, kind, sent, targets))
-        if kind == "all_gather":
-            mailbox.release_if_dropped(transfer)
-        targets[self.rank][:] = sent[self.rank]
+        transfer = off_main_heap(partial(mailbox.start, kind, sent, targets, holds))
+        copy_bytes(targets[self.rank], sent[self.rank])
         return transfer
+
+    def start_on_host(
+        self, kind: str, sent: list[memoryview], targets: list[memoryview]
+    ) -> Callable[[], object]:
+        """Starts an all-to-all of any host memory through the mailbox. The result waits for it."""
+        mailbox = self._mailbox()
+        assert mailbox is not None
+        return partial(self._wait, [self._post(mailbox, kind, sent, targets)])
 
     def _note(self, started: Started) -> None:
         if self.nccl and self.journal is not None:
@@ -275,11 +312,11 @@ class Communicator:
         self._wait([work])
         return self._verified(message, on_host).values(own)
 
-    def _start_staged(self, own: torch.Tensor) -> tuple[Waiter, torch.Tensor]:
+    def _start_staged(self, own: torch.Tensor, holds: bool = False) -> tuple[Waiter, torch.Tensor]:
         """Starts to gather every rank's `own` through the host, and returns them stacked."""
         rows = own.new_empty(self.size, own.numel())
         result = rows.flatten().view(torch.uint8)
-        finish = self._all_gather(as_bytes(own), result, [own.nbytes] * self.size)
+        finish = self._all_gather(as_bytes(own), result, [own.nbytes] * self.size, holds)
         return finish, rows.view(self.size, *own.shape)
 
     def start_gather(self, own: torch.Tensor) -> Callable[[], torch.Tensor]:
@@ -368,26 +405,29 @@ class Communicator:
         if self.nccl and not is_direct:
             work = self._start_all_gather(result, own)
             return partial(self._complete, [work])
-        return self._all_gather(own, result, counts)
+        holds = self._holder == threading.get_ident() and max(counts) <= HELD_BYTES
+        return self._all_gather(own, result, counts, holds)
 
-    def _all_gather(self, own: torch.Tensor, result: torch.Tensor, counts: Sequence[int]) -> Waiter:
-        mailbox = self._mailbox()
+    def _all_gather(
+        self, own: torch.Tensor, result: torch.Tensor, counts: Sequence[int], holds: bool = False
+    ) -> Waiter:
+        start = partial(self._gather_blocks, self._mailbox(), counts, holds)
         if self.via_host is not None:
-            start = partial(self._gather_blocks, mailbox, counts)
             return self.via_host.start(start, own, result, sum(counts[: self.rank]))
-        fits = mailbox is not None and (max(counts) <= mailbox.capacity or mailbox.is_far)
-        return self._gather_blocks(mailbox if fits else None, counts, own, result)
+        return start(own, result)
 
     def _gather_blocks(
         self,
         mailbox: Mailbox | None,
         counts: Sequence[int],
+        holds: bool,
         own: torch.Tensor,
         result: torch.Tensor,
     ) -> Waiter:
         if mailbox is not None:
             sent, targets = [bytes_of(own)] * self.size, _split(bytes_of(result), counts)
-            return partial(self._complete, [self._post(mailbox, "all_gather", sent, targets)])
+            transfer = self._post(mailbox, "all_gather", sent, targets, holds)
+            return partial(self._complete, [transfer])
 
         blocks = result.split(list(counts))
         if own.data_ptr() != blocks[self.rank].data_ptr():
@@ -507,22 +547,24 @@ class Communicator:
         if self.rank != source:
             self._verified(message)
 
-    def _unequal(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    def unequal(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
         """Collective. Leaves out those that all ranks have alike."""
-        dense = {i: t for i, t in enumerate(tensors) if _is_dense(t) and t.numel() > 0}
+        dense = {i: t for i, t in enumerate(tensors) if is_dense(t) and t.numel() > 0}
         if self.size == 1 or sum(t.nbytes for t in dense.values()) < COMPARED_BYTES:
             return tensors
         same = dict(zip(dense, self.same(hashes_of([*dense.values()], self.memory.device))))
         return [tensor for i, tensor in enumerate(tensors) if not same.get(i)]
 
-    def broadcast_all(self, tensors: Iterable[torch.Tensor]) -> None:
-        """From rank 0, in few messages of bounded size."""
+    def broadcast_all(
+        self, tensors: Iterable[torch.Tensor], source: int = 0, compares: bool = True
+    ) -> None:
+        """In few messages of bounded size. Over a slow link, dense_copy.py is faster."""
         batches: list[list[torch.Tensor]] = []
         room = 0
         received = self.received  # which counts steps
-        for tensor in self._unequal([*tensors]):
-            if not _is_dense(tensor) or tensor.nbytes > BATCH_BYTES // 2:
-                self.broadcast(tensor)
+        for tensor in self.unequal([*tensors]) if compares else tensors:
+            if not is_dense(tensor) or tensor.nbytes > BATCH_BYTES // 2:
+                self.broadcast(tensor, source)
             elif tensor.nbytes > 0:
                 if tensor.nbytes > room:
                     batches.append([])
@@ -530,12 +572,12 @@ class Communicator:
                 batches[-1].append(tensor.detach())
                 room -= tensor.nbytes
         for batch in batches:
-            self.broadcast_together(batch)
+            self.broadcast_together(batch, source)
         self.received = received
 
-    def broadcast_together(self, tensors: Sequence[torch.Tensor]) -> None:
-        """From rank 0, in one message."""
-        for tensor, piece in self.broadcast_copies(tensors):
+    def broadcast_together(self, tensors: Sequence[torch.Tensor], source: int = 0) -> None:
+        """In one message."""
+        for tensor, piece in self.broadcast_copies(tensors, source):
             tensor.copy_(piece)
 
     def broadcast_copies(
@@ -564,21 +606,23 @@ class Communicator:
         self.received += sealed.rows.nbytes if sealed else message.nbytes
         return [*zip(tensors, pieces)]
 
-    def any_rank(self, flags: torch.Tensor, defer: bool = False) -> None:
+    def any_rank(self, flags: torch.Tensor, defer: bool = False, holds: bool = False) -> None:
         """Starts to make flags the largest of all ranks', which they are after the next wait().
         Where a rank is gone, this operation fails on all at once, and not all others do.
 
         NCCL runs a group's messages one after another, a trip each. With `defer`, a vector of
-        bytes travels in the next all_gather(), if there is one before wait()."""
+        bytes travels in the next all_gather(), if there is one before wait(). With `holds`, it
+        travels with any next collective of a group that shares_messages."""
         self.received += self.bytes_of_maximum(flags)
         if self.via_host is not None and flags.is_cuda:
-            self._staged_maxima.append((*self._start_staged(flags), flags))
+            self._staged_maxima.append((*self._start_staged(flags, holds), flags))
             return
         if mailbox := self._mailbox():
             rows = flags.new_empty(self.size, flags.numel())
             sent = [bytes_of(as_bytes(flags))] * self.size
             targets = _split(bytes_of(rows.flatten()), [flags.nbytes] * self.size)
-            self._maxima.append((self._post(mailbox, "maximum", sent, targets), rows, flags))
+            transfer = self._post(mailbox, "maximum", sent, targets, holds)
+            self._maxima.append((transfer, rows, flags))
             return
         if self.seals and defer:
             self._unsent = flags

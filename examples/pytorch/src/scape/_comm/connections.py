@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import cache, partial
+from itertools import product
 from typing import Any
 
 import torch
@@ -18,7 +19,8 @@ import torch.distributed as dist
 
 from .._torch import c10d
 
-CUT_TAG = 0x5CA9E002  # No message has this tag, so a receive with it times out; see disconnect().
+# No message has this tag or the next ones, so a receive with them times out; see disconnect().
+CUT_TAG = 0x5CA9E200
 NCCL_CUDA_ERROR, NCCL_IN_PROGRESS = 1, 7
 # How long an abort waits for another thread that is starting a collective. A start that takes
 # longer is blocked on a peer, and only the abort can end it.
@@ -37,6 +39,7 @@ class _Access:
 
 _accesses: weakref.WeakKeyDictionary[Any, _Access] = weakref.WeakKeyDictionary()
 _backends: weakref.WeakKeyDictionary[dist.ProcessGroup, Any] = weakref.WeakKeyDictionary()
+_companions: weakref.WeakKeyDictionary[Any, Sequence[Any]] = weakref.WeakKeyDictionary()
 
 
 def _access_to(backend: Any) -> _Access:
@@ -136,6 +139,11 @@ def run_together(aborts: Sequence[Callable[[], None]]) -> None:
             thread.join()
 
 
+def disconnect_with(backend: Any, others: Sequence[Any]) -> None:
+    """Makes disconnect() of a gloo backend close `others` too, in place of any earlier ones."""
+    _companions[backend] = others
+
+
 def disconnect(backend: Any) -> None:
     """Closes a backend's connections, so that the other ranks' waits fail. NCCL is aborted. For
     gloo, this lets a receive time out, upon which gloo closes all connections.
@@ -143,10 +151,12 @@ def disconnect(backend: Any) -> None:
     if not isinstance(backend, dist.ProcessGroupGloo):
         abort_together([backend])
         return
-    for peer in range(backend.size()):
-        if peer != backend.rank():
-            with suppress(RuntimeError):
-                work = backend.recv([torch.empty(1, device="cpu")], peer, CUT_TAG)
+    peers = [peer for peer in range(backend.size()) if peer != backend.rank()]
+    for each in backend, *_companions.get(backend, ()):
+        # gloo picks the network interface by the tag.
+        for tag, peer in product(range(CUT_TAG, CUT_TAG + c10d.gloo_interfaces(each)), peers):
+            with suppress(RuntimeError), c10d.unprofiled():
+                work = each.recv([torch.empty(1, device="cpu")], peer, tag)
                 work.wait(timedelta(milliseconds=1))
 
 

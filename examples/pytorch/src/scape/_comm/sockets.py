@@ -209,11 +209,11 @@ def tune_nccl(
 
 
 @contextmanager
-def tuning_new(timeout: timedelta) -> Iterator[None]:
-    """Tunes the sockets that NCCL opens within the block. NCCL connects when a group is created,
-    and when it first runs each kind of collective.
+def tuning_new(timeout: timedelta, style: str = "nccl") -> Iterator[None]:
+    """Tunes the sockets that "nccl" or "gloo" opens within the block. NCCL connects when a group is
+    created, and when it first runs each kind of collective.
     """
     before = connections()
     yield
-    new = [each for ends, each in connections("nccl").items() if ends not in before]
-    _tune(new, timeout)
+    new = [each for ends, each in connections(style).items() if ends not in before]
+    _tune(new, timeout, nccl=style == "nccl")

@@ -19,6 +19,7 @@ import torch.distributed as dist
 
 from .._comm.collectives import sum_over
 from .._comm.communicator import Communicator
+from .._comm.dense_copy import copy_from_first
 from .._comm.topology import Ranks
 from .._model.groups import Settings
 from .._model.matrices import Matrices
@@ -109,7 +110,7 @@ class ParameterSet:
         if within is not None:
             has_copies = self.tied is not None or any(ranks not in self.split for ranks in meshes)
             self.node = NodePart(within, self.table, engine_buckets, has_copies)
-        self.comm = Communicator(between, self.table.device)
+        self.comm, self._within = Communicator(between, self.table.device), within
         self.withheld: set[int] = set()
         self.in_flight: Callable[[], Held] | None = None
         self.gradients: list[torch.Tensor] = []
@@ -153,7 +154,7 @@ class ParameterSet:
     def broadcast_weights(self, replicas: Communicator) -> None:
         """Collective. Copies rank 0's weights to all replicas."""
         weights = self.table.weights()
-        replicas.broadcast_all(map(elements, weights))
+        copy_from_first(replicas, self.comm.group, self._within, map(elements, weights))
         self.table.write_back(weights, after_step=False)
 
     def replace(self, i: int, tensor: torch.Tensor) -> None:

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from .._comm import standalone, topology
 from .._comm.communicator import Communicator, PeerError, digest
 from .._comm.lifeline import link_of
+from .._comm.priming import prime
 from .._comm.private_groups import PrivateGroups
 from .._comm.transport import HOST, expect_backend, is_staged
 from .._model.groups import settings_of
@@ -430,7 +431,9 @@ class Regrouper:
         parts, private, tail = old.parts.with_replicas(group), None, None
         # Hierarchical sync needs private groups too, since shared ones would outlive this replica.
         if options.runs_beside_model or size > 1:
-            private = PrivateGroups(group, size, device, options.node_pg_options)
+            private = PrivateGroups(
+                group, size, device, options.node_pg_options, is_delayed=bool(options.delay)
+            )
             attempt.private.append(private)
         if options.delay:
             tail = TailGroups(group, size, parts, device, copies[1], options.node_pg_options)
@@ -468,7 +471,10 @@ class Regrouper:
             group = replica.comm.group
         else:
             group = attempt.subgroup(ranks, device)
-            Communicator(group, device).connect(pairwise=True)
+            (movers := Communicator(group, device)).connect(pairwise=True)
+            length = sum(p.length for s in training.replica.parameter_sets for p in s.parameters)
+            if not movers.nccl:
+                prime(group, device, max(movers.gather_sizes(length)) // size, warms_up=False)
         lost: list[int] = []
         untrained = candidacy.untrained_tensors(training)
         tensors = {**candidacy.trained_tensors(training), **untrained}
@@ -490,7 +496,9 @@ class Regrouper:
         }
         if untrained:
             source = ranks.index(peers.givers[0])
-            received += transfer.copy_tensors(Communicator(group, device), source, untrained)
+            place = training.replica.replicas.rank % size, size
+            how = untrained, place, None if replica is None else replica.within
+            received += transfer.copy_untrained(Communicator(group, device), source, *how)
         return [node * size + i for node in lost for i in range(size)], received
 
     def _take(self, new: _Successor) -> None:

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from .._comm import tcp
 from .._comm.communicator import Communicator, PeerError
 from .._comm.consistency import expect_agreement
+from .._comm.notices import announce
 from .._comm.private_groups import PrivateGroups, end_abandoned
 from .._comm.topology import check_request, host_copy, inherited, node_size, options_of, ranks_of
 from .._comm.transport import HOST, carrier, expect_backend
@@ -47,7 +48,6 @@ from .._step.replica import OwnGroups, Replica
 from .._step.step import Request, take_step
 from .._step.worker import expect_no_capture
 from .join import Attendance
-from .notices import announce
 from .step_hooks import StepHooks
 
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -226,7 +226,9 @@ class Training:
         self.inventory = inventory
         replicas, private, tail = Communicator(group, device), None, None
         if options.runs_beside_model:
-            private = PrivateGroups(group, size, device, options.node_pg_options)
+            private = PrivateGroups(
+                group, size, device, options.node_pg_options, is_delayed=bool(options.delay)
+            )
         if options.delay:
             tail = TailGroups(group, size, parts, device, None, options.node_pg_options)
         groups = OwnGroups(private, tail, old.groups.parts if old else None)
@@ -234,7 +236,7 @@ class Training:
         self._start(self.make_replica(replicas, parts, own, groups, placeholders=False), old)
 
         job = torch.tensor(random_id(), device=device)
-        replicas.broadcast_all([job, *map(local, inventory.others.values())])
+        self.replica.copy_from_first([job, *map(local, inventory.others.values())])
         self.lineage = Lineage.begin(int(job))
         self.node = self.lineage.job, replicas.rank // size
         self._warn_of_ignored_options()

@@ -9,11 +9,14 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import torch
+import torch.distributed as dist
 
 from .. import _core
 from .._comm.collectives import objects_of
-from .._comm.communicator import Communicator, explain_errors
+from .._comm.communicator import Communicator, Waiter, explain_errors
+from .._comm.dense_copy import send_vectors, share_slices, slice_of
 from .._comm.plain import load_tensors
+from .._comm.progress import Progress
 from .._comm.topology import ranks_of
 from .._engine.parameter_set import ParameterSet
 from .._model.parameters import local
@@ -57,7 +60,13 @@ def _move_set(
     own = new or old
     weights = [] if own is None else own.table.weights()
     stream = torch.cuda.current_stream().cuda_stream if comm.memory.is_cuda else 0
-    group = _core.ProcessGroup(comm.rank, comm.size, comm.allocate, comm.all_gather, comm.exchange)
+    progress = Progress("receiving weights and optimizer state")
+
+    def exchange(send: int, sent: Sequence[int], recv: int, arriving: Sequence[int]) -> Waiter:
+        progress.add(sum(arriving) - arriving[comm.rank])
+        return comm.exchange(send, sent, recv, arriving)
+
+    group = _core.ProcessGroup(comm.rank, comm.size, comm.allocate, comm.all_gather, exchange)
     cores = (None if each is None else each.engine.core for each in (new, old))
     addresses = [tensor.data_ptr() for tensor in weights]
     with explain_errors():
@@ -71,9 +80,14 @@ def _move_set(
     return lost, received
 
 
-def _fingerprint_of(tensor: torch.Tensor) -> tuple[object, int]:
-    values = tensor.dequantize() if tensor.is_quantized else tensor
-    return (tuple(tensor.shape), tensor.dtype), fingerprint(values)
+def _fingerprint_of(tensor: torch.Tensor) -> tuple[object, int, int]:
+    """Returns the tensor's shape and dtype, its hash, and its bytes if they form one vector."""
+    values, vector = tensor.dequantize() if tensor.is_quantized else tensor, slice_of(tensor)
+    return (
+        (tuple(tensor.shape), tensor.dtype),
+        fingerprint(values),
+        0 if vector is None else len(vector),
+    )
 
 
 def copy_tensors(comm: Communicator, source: int, tensors: Mapping[str, torch.Tensor]) -> int:
@@ -85,11 +99,17 @@ def copy_tensors(comm: Communicator, source: int, tensors: Mapping[str, torch.Te
     """
     present = {name: local(t).detach() for name, t in tensors.items() if not absence(t)}
     every = objects_of(comm.group, {name: _fingerprint_of(t) for name, t in present.items()})
-    received = 0
-    for name, (kind, bits) in every[source].items():
-        prints = enumerate(each.get(name, (None, 0)) for each in every)
+    received, by_targets = 0, dict[tuple[int, ...], list[torch.Tensor]]()
+    for name, (kind, bits, size) in every[source].items():
+        prints = enumerate(each.get(name, (None, 0, 0)) for each in every)
         targets = [rank for rank, found in prints if found[0] == kind and found[1] != bits]
-        if comm.rank == source and targets:
+        if not targets:
+            continue
+        if comm.shares_messages and size > 0 and all(every[r][name][2] for r in targets):
+            own = slice_of(present[name]) if comm.rank in (source, *targets) else None
+            vector = torch.empty(size, dtype=torch.uint8, device="meta") if own is None else own
+            by_targets.setdefault(tuple(targets), []).append(vector)
+        elif comm.rank == source:
             torch.save(present[name].to("cpu", copy=True), buffer := io.BytesIO())
             for rank in targets:
                 comm.send_state(torch.frombuffer(buffer.getbuffer(), dtype=torch.uint8), rank)
@@ -97,6 +117,37 @@ def copy_tensors(comm: Communicator, source: int, tensors: Mapping[str, torch.Te
             data = comm.receive_state(source)
             present[name].copy_(load_tensors(data.numpy().tobytes()))
             received += data.nbytes
+    for ranks, vectors in by_targets.items():
+        size = sum(map(len, vectors)) * (comm.rank in ranks)
+        progress = Progress("receiving frozen weights and buffers", size) if size else None
+        send_vectors(comm, vectors, source, ranks, progress)
+        received += size
+    return received
+
+
+def copy_untrained(
+    comm: Communicator,
+    source: int,
+    tensors: Mapping[str, torch.Tensor],
+    place: tuple[int, int],
+    within: dist.ProcessGroup | None,
+) -> int:
+    """Like copy_tensors(), but through the host a frozen parameter crosses the link only once per
+    node. `place` is this rank's position in its node, and the node's size. `within` is its new
+    node, or None if it leaves; the call is collective there too."""
+    if place[1] == 1 or not comm.shares_messages:
+        return copy_tensors(comm, source, tensors)
+    frozen = {
+        n: t for n, t in tensors.items() if isinstance(t, torch.nn.Parameter) and not absence(t)
+    }
+    keys = {name: f"{name} {tuple(t.shape)} {t.dtype}" for name, t in frozen.items()}
+    slices = {n: each for n, t in frozen.items() if (each := slice_of(t, *place)) is not None}
+    others = {name: tensor for name, tensor in tensors.items() if name not in slices}
+    received = copy_tensors(comm, source, {**others, **{keys[n]: t for n, t in slices.items()}})
+    if within is not None:
+        every = objects_of(within, {keys[name]: name for name in slices})
+        common = [name for key, name in every[0].items() if all(key in each for each in every)]
+        share_slices(Communicator(within, comm.memory.device), [frozen[name] for name in common])
     return received
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -19,6 +19,7 @@ from .._comm import aborts, standalone, topology
 from .._comm.collectives import maximum_over, sum_over
 from .._comm.communicator import Communicator, PeerError
 from .._comm.consistency import expect_agreement
+from .._comm.dense_copy import copy_from_first
 from .._comm.lifeline import link_of
 from .._comm.priming import prime
 from .._comm.private_groups import PrivateGroups, close_together
@@ -175,15 +176,22 @@ class Replica:
         for parameter_set in self.parameter_sets:
             parameter_set.broadcast_weights(self.replicas)
 
+    def copy_from_first(self, tensors: Iterable[torch.Tensor]) -> None:
+        """Collective. Gives all replicas rank 0's `tensors`."""
+        if self.in_step:  # The step's messages are on their way in the engines' groups.
+            return self.replicas.broadcast_all(tensors)
+        self.settle()
+        self.join()
+        copy_from_first(self.replicas, self.comm.group, self.within, tensors)
+
     def start_engines(
         self, options: dict[str, Any], settings: Sequence[Settings], primes: bool = False
     ) -> None:
         """Collective. Connects the groups and makes the engines. `primes` warms up the network
         links first, which a regroup omits because its state transfer does the same."""
         self.comm.connect(pairwise=True, direct=True)
-        if primes:
-            length = sum(p.length for each in self.parameter_sets for p in each.parameters)
-            prime(self.comm.group, self.comm.carrier, length // self.ranks_per_node)
+        length = sum(p.length for each in self.parameter_sets for p in each.parameters)
+        prime(self.comm.group, self.comm.carrier, length // self.ranks_per_node, primes)
         if self.within is not None:
             within = Communicator(self.within, self.comm.memory.device)
             nodes = [each.node for each in self.parameter_sets if each.node]

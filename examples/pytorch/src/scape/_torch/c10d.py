@@ -96,6 +96,25 @@ def new_gloo(
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 
+def new_gloo_device(host: str | None, interface: str) -> Any:
+    """Makes a gloo device on `host`, or else on `interface`, or else where torch would."""
+    kind, how = dist.ProcessGroupGloo, {"lazy_init": False} if has_lazy_gloo() else {}
+    if host:
+        return kind.create_device(hostname=host, **how)
+    if interface:
+        return kind.create_device(interface=interface, **how)
+    return kind.create_default_device(**how)
+
+
+def new_gloo_for_sends(
+    store: dist.Store, rank: int, size: int, timeout: timedelta, device: Any
+) -> Any:
+    """Makes a backend without worker threads, which only collectives need."""
+    options = dist.ProcessGroupGloo._Options()
+    options._timeout, options._devices, options._threads = timeout, [device], 0
+    return dist.ProcessGroupGloo(store, rank, size, options)
+
+
 def new_nccl(
     store: dist.Store, rank: int, size: int, timeout: timedelta, options: Any, device: torch.device
 ) -> Any:

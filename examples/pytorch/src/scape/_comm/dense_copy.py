@@ -1,0 +1,165 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Copies dense tensors, such as the first weights, from one rank to others over a slow link.
+
+gloo's broadcast follows a tree whose root sends log2(ranks) copies, on one connection each. Here
+the source sends every byte once: each target gets a part, and passes it on to the other targets.
+With nodes, each rank of a node does that for its slice, and the node then shares the slices.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+import torch
+import torch.distributed as dist
+
+from .communicator import Communicator, is_dense
+from .mailbox import NOTHING, bytes_of, mailbox_of
+from .priming import prime
+from .progress import Progress
+
+# The tensors travel in pieces, of which this many are on their way from the source, and as many
+# between the targets. That fills 10 Gbit/s at a round trip of 200 ms.
+PIECE_BYTES, IN_FLIGHT = 1 << 25, 4
+# The first pieces are shorter, so that none takes long on the slowest links.
+FIRST_PIECE_BYTES = 1 << 20
+
+Piece = list[torch.Tensor]  # Vectors of bytes, which are views of the tensors.
+
+
+def _is_vector(tensor: torch.Tensor) -> bool:
+    """Whether the tensor's bytes can be viewed as one vector."""
+    is_lazy = is_dense(tensor) and (tensor.is_conj() or tensor.is_neg())
+    return is_dense(tensor) and not is_lazy and tensor.is_contiguous() and tensor.numel() > 1
+
+
+def slice_of(tensor: torch.Tensor, position: int = 0, size: int = 1) -> torch.Tensor | None:
+    """Returns the bytes of `tensor` that cross the link at this position of a node of `size` ranks,
+    or None if the tensor cannot be sliced."""
+    if not _is_vector(tensor):
+        return None
+    return tensor.detach().view(-1).view(torch.uint8).tensor_split(size)[position]
+
+
+def _pieces(vectors: Iterable[torch.Tensor]) -> Iterator[Piece]:
+    piece: Piece = []
+    room = length = min(FIRST_PIECE_BYTES, PIECE_BYTES)
+    for vector in vectors:
+        while len(vector):
+            piece.append(vector[:room])
+            vector, room = vector[room:], room - len(piece[-1])
+            if room == 0:
+                yield piece
+                piece, room = [], (length := min(2 * length, PIECE_BYTES))
+    if piece:
+        yield piece
+
+
+class _Relay:
+    """Moves pieces from `source` to `targets`. All ranks of `comm` take part, if only to keep the
+    order of its exchanges."""
+
+    def __init__(self, comm: Communicator, source: int, targets: Sequence[int]) -> None:
+        self._comm, self._source, self._targets = comm, source, targets
+        self._free: list[torch.Tensor] = []
+
+    def _start(
+        self, sent: dict[int, memoryview], received: dict[int, memoryview]
+    ) -> Callable[[], object]:
+        ranks = range(self._comm.size)
+        lists = ([each.get(rank, NOTHING) for rank in ranks] for each in (sent, received))
+        return self._comm.start_on_host("broadcast", *lists)
+
+    def move(self, piece: Piece) -> Iterator[int]:
+        """Moves a piece in three stages, and yields after each how many bytes it has completed."""
+        rank, lengths = self._comm.rank, [*map(len, piece)]
+        is_source, is_target = rank == self._source, rank in self._targets
+        size = sum(lengths) if is_source or is_target else 0
+        if not self._free or len(self._free[-1]) < size:
+            self._free = [torch.empty(size, dtype=torch.uint8, device="cpu")]
+        buffer = self._free.pop()
+        views, data = buffer[:size].split(lengths) if size else (), bytes_of(buffer)
+        bounds = [size * i // len(self._targets) for i in range(len(self._targets) + 1)]
+        parts = {to: data[a:b] for to, a, b in zip(self._targets, bounds, bounds[1:])}
+        for view, vector in zip(views, piece) if is_source else ():
+            view.copy_(vector)
+        own = parts.pop(rank, NOTHING)
+        wait = self._start(parts if is_source else {}, {self._source: own})
+        yield 0
+        wait()
+        if len(self._targets) > 1:
+            wait = self._start(dict.fromkeys(parts, own), parts if is_target else {})
+            yield 0
+            wait()
+        for view, vector in zip(views, piece) if is_target else ():
+            vector.copy_(view)
+        self._free.append(buffer)
+        yield size
+
+    def run(self, pieces: Iterable[Piece], progress: Progress | None) -> None:
+        stages: list[deque[Iterator[int]]] = [deque(), deque()]
+
+        def advance(most: int) -> None:
+            for stage, later in (stages[0], stages[1]), (stages[1], deque()):
+                while len(stage) > most:
+                    if (done := next(moving := stage.popleft(), 0)) == 0:
+                        later.append(moving)
+                    elif progress is not None:
+                        progress.add(done)
+
+        for piece in pieces:
+            next(moving := self.move(piece))
+            stages[0].append(moving)
+            advance(IN_FLIGHT)
+        advance(0)
+
+
+def send_vectors(
+    comm: Communicator,
+    vectors: Sequence[torch.Tensor],
+    source: int,
+    targets: Sequence[int],
+    progress: Progress | None = None,
+) -> None:
+    """Collective on a group with a mailbox. Copies vectors of bytes from `source` to `targets`.
+    Other ranks need only vectors of the same lengths. An error may leave them partly copied."""
+    prime(comm.group, comm.memory.device, sum(map(len, vectors)) // 2, warms_up=False)
+    _Relay(comm, source, targets).run(_pieces(vectors), progress)
+
+
+def share_slices(within: Communicator, tensors: Sequence[torch.Tensor]) -> None:
+    """Collective within a node. Gives all its ranks each rank's slice_of() the tensors."""
+    for position in range(within.size):
+        slices = (slice_of(tensor, position, within.size) for tensor in tensors)
+        within.broadcast_all((each for each in slices if each is not None), position)
+
+
+def copy_from_first(
+    replicas: Communicator,
+    between: dist.ProcessGroup | None,
+    within: dist.ProcessGroup | None,
+    tensors: Iterable[torch.Tensor],
+) -> None:
+    """Collective. Gives all `replicas` rank 0's `tensors`, and sends only those that differ.
+    `within` is this rank's node, if there are nodes, and `between` has its position in each."""
+    device = replicas.memory.device
+    if replicas.nccl or mailbox_of(between) is None:
+        return replicas.broadcast_all(tensors)
+    received, unequal = replicas.received, replicas.unequal([*tensors])
+    is_long = sum(t.nbytes for t in unequal if _is_vector(t)) > FIRST_PIECE_BYTES
+    long = [tensor for tensor in unequal if is_long and _is_vector(tensor)]
+    replicas.broadcast_all((t for t in unequal if not (is_long and _is_vector(t))), compares=False)
+    replicas.received = received
+    if not long:
+        return
+    comm, node = Communicator(between, device), within and Communicator(within, device)
+    position, size = (node.rank, node.size) if node else (0, 1)
+    if node and comm.rank == 0:
+        node.broadcast_all(long)
+    slices = [each for tensor in long if (each := slice_of(tensor, position, size)) is not None]
+    what = "sending rank 0's weights" + f", 1 of {size} slices" * (size > 1)
+    progress = Progress(what, sum(map(len, slices))) if replicas.rank == 0 else None
+    send_vectors(comm, slices, 0, range(1, comm.size), progress)
+    if node and comm.rank > 0:
+        share_slices(node, long)

@@ -150,9 +150,9 @@ def test_a_delayed_step_takes_3_one_way_trips_on_any_number_of_ranks(ranks, coun
     logs = ranks(count, record_delayed_steps, is_long)
     marks = replay(logs)
     assert [marks[step] - marks[step - 1] for step in (6, 7)] == [3, 3]
-    last_two = logs[0][logs[0].index(("mark", 5)) : logs[0].index(("mark", 7))]
-    messages = sum(what == "send" for what, _ in last_two) / 2 / (count - 1)
-    assert messages > 4 if is_long else messages == 4
+    last_two = logs[1][logs[1].index(("mark", 5)) : logs[1].index(("mark", 7))]
+    messages, short = sum(what == "send" for what, _ in last_two) / 2, 3 * (count - 1) + 1
+    assert messages > short if is_long else messages == short
 
 
 def constructors():

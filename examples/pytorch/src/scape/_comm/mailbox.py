@@ -35,6 +35,7 @@ from .mesh import Delivery, Mesh, Messages, deliver, tensors_of
 # The receives kept posted per peer. This many exchanges can start within a one-way latency without
 # waiting for the receiver. A stripe takes up to two of its connection's STRIPE_SLOTS.
 SLOTS, STRIPE_SLOTS = 32, 12
+MANY_PEERS = 32  # Beyond this, half as many are posted, or a start would spend most time on them.
 EAGER_BYTES = 8 << 20  # a slot's capacity is this divided by the number of peers
 # With a one-way latency below NEAR_SECONDS, the slots are smaller, since copying long messages
 # through them would take more time than it saves.
@@ -132,6 +133,8 @@ class Transfer:
             raise dist.DistNetworkError(works.error)
         if self.hears_all and not self._has_arrived:
             mailbox.forget_until(self.number)
+        elif sends:
+            mailbox.forget(self.number)
 
 
 class Mailbox:
@@ -151,7 +154,8 @@ class Mailbox:
         self.link, self.courier = link, Courier()
         self._options, self._process = backend.options, os.getpid()
         self.peers, self.is_far = [(rank + i) % size for i in range(1, size)], True
-        self._main = Mesh(backend, SLOT_TAG, EAGER_BYTES // len(self.peers), SLOTS)
+        slots = SLOTS if len(self.peers) <= MANY_PEERS else SLOTS // 2
+        self._main = Mesh(backend, SLOT_TAG, EAGER_BYTES // len(self.peers), slots)
         self.further: list[Any] = []
         self._stripes: list[Mesh] = []  # The meshes for long messages, once spread() has set them.
         self._stripe_bytes, self._stripe_tag = 1, STRIPE_TAG
@@ -251,6 +255,10 @@ class Mailbox:
         self.courier.finish()
         with self._lock:
             self._send_held()
+
+    def forget(self, number: int) -> None:
+        """Releases exchange `number`, whose sends and receives have ended."""
+        self._started.pop(number, None)
 
     def forget_until(self, number: int) -> None:
         """Completes and releases exchange `number` and all earlier ones whose Transfer was deleted.

@@ -21,6 +21,7 @@ from .._comm import launch_order
 from .._comm.communicator import Communicator, explain_errors
 from .._comm.kernel_watch import KernelWatch
 from .._comm.private_groups import PrivateGroups
+from .._comm.through_first import ThroughFirst
 from .._comm.transport import is_staged
 from .._model.parallel import ModelParts
 from .._torch.patches import Patch, wrap
@@ -119,7 +120,7 @@ class Delay:
         self.sent, self.delivered = torch.zeros(2, 2, dtype=torch.float64, device=device)
         self.skipped = self.overflowed = torch.zeros((), dtype=torch.bool, device=device)
         self.sent_bytes = self.delivered_bytes = self._calls = 0
-        self._started: dict[Communicator, torch.Tensor] = {}
+        self._started: dict[Communicator, torch.Tensor | None] = {}
         self._warning: weakref.finalize[[int], Delay] | None = None
         self.watch = KernelWatch(groups.replicas.between, device)
         launch_order.warn_under_delay(groups.replicas.between, device)
@@ -134,9 +135,16 @@ class Delay:
         self._started[comm] = values
         return comm
 
-    def take_started(self) -> dict[Communicator, torch.Tensor]:
+    def start_through_first(self, values: torch.Tensor, is_needed: bool) -> Communicator:
+        """Like start_maximum(), but for `values` on the host, and as ThroughFirst describes."""
+        with explain_errors():
+            comm = ThroughFirst(self.groups.replicas.between, values, is_needed)
+        self._started[comm] = None
+        return comm
+
+    def take_started(self) -> dict[Communicator, torch.Tensor | None]:
         """Returns and forgets the all-reduces that start_maximum() has begun since the last call,
-        as a map from communicator to tensor."""
+        as a map from communicator to the tensor on the weights' device, if it has one."""
         started, self._started = self._started, {}
         return started
 

@@ -12,6 +12,7 @@ import torch
 from .._comm.communicator import Communicator, PeerError, explain_errors
 from .._comm.grouped import Grouping
 from .._comm.private_groups import PrivateGroups
+from .._comm.transport import HOST
 from .._engine.parameter_set import ParameterSet
 from .._model.groups import Settings
 from .._model.parameters import Parameter
@@ -456,13 +457,18 @@ class GradientQueue:
 
     def _follow_densities(self, settings: Sequence[Settings]) -> None:
         """Applies changed densities, but only if all ranks agree, since they set message sizes."""
-        agreement = StepAgreement([], [], (0, 0, 0), settings, self._device)
+        changed = [b for b in self._parameter_sets if b.has_other_densities(settings)]
+        on_host = self._delay is not None and self._comm.shares_messages
+        agreement = StepAgreement([], [], (0, 0, 0), settings, HOST if on_host else self._device)
         if self._delay is None:
             comm = self._comm
             self.worker.submit(partial(self._compare, agreement), [agreement.message])
+        elif on_host:
+            # If rank 0 has not changed, a rank that has sees the difference from that rank alone.
+            comm = self._delay.start_through_first(agreement.message, is_needed=bool(changed))
         else:
             comm = self._delay.start_maximum(agreement.message)
-        if changed := [b for b in self._parameter_sets if b.has_other_densities(settings)]:
+        if changed:
             self.worker.wait()
             if self._delay is not None:
                 self._delay.worker.wait()

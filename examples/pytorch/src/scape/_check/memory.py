@@ -12,7 +12,7 @@ from typing import NamedTuple, NoReturn, cast
 
 import torch
 
-from .._core import ElementType, ProcessGroup, Tensor, make_optimizer
+from .._core import ElementType, ProcessGroup, Tensor, make_optimizer, warm_up_allowance
 from .._engine.node_part import NodePart
 from .._engine.parameter_set import DEFAULT_BUCKETS, LEAST_BUCKET_LENGTH
 from .._model.tensor_table import TensorTable
@@ -22,9 +22,7 @@ from .prediction import DDP_BYTES, Format
 # A typical transformer's width is 128 times its depth, and a layer has 12 * width^2 parameters.
 WIDTH_PER_LAYER, SQUARES_PER_LAYER = 128, 12
 LIVE_GRADIENTS = 2 / 32  # the fraction of the gradients in memory at once with overlap_backward
-# A recipe's warm-up allocates its dense messages, within the allowance of warm_up_sizes.hpp.
-DENSE_MESSAGE_BYTES, WARM_UP_BYTES = 1, 1 / 4  # per parameter
-LEAST_WARM_UP_ALLOWANCE = 256 << 20
+DENSE_MESSAGE_BYTES = 1  # Per parameter. A recipe's warm-up allocates them, within an allowance.
 CGROUP_LIMITS = "/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"
 
 
@@ -130,7 +128,7 @@ def optimizer_bytes(job: Job, parameters: int, sent: Format, residual: Residual)
 
 def warm_up_bytes(parameters: float) -> float:
     """Estimates the further memory that a rank holds until the sparsity warm-up has ended."""
-    allowance = max(WARM_UP_BYTES * parameters, LEAST_WARM_UP_ALLOWANCE)
+    allowance: int = warm_up_allowance(int(parameters))
     return min(DENSE_MESSAGE_BYTES * parameters, allowance)
 
 

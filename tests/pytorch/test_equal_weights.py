@@ -76,6 +76,28 @@ def test_unequal_first_weights_leave_each_node_at_most_once(ranks, count, width)
     ranks(count, first_weights, width)
 
 
+def unequal_layouts(joins):
+    """Only the first node has one frozen matrix transposed in memory, as after a load."""
+    node, expected = dist.get_rank() // 2, large_model(0)
+    model, groups = large_model(node), [dist.new_group(ranks) for ranks in ([0, 1], [2, 3])]
+    if node == 0:
+        model[5].data = model[5].data.t().contiguous().t()
+    options = {"ranks_per_node": 2, "process_group": groups[node] if joins else None}
+    optimizer = scape.SparseAdamW(model.parameters(), model=model, transport="host", **options)
+    if joins:
+        for _ in range(node == 0):
+            sum(p.sum() for p in model).backward()
+            optimizer.step()
+        optimizer.regroup(dist.new_group())
+    assert all(map(torch.equal, model[4:], expected[4:]))
+    dist.barrier()
+
+
+@pytest.mark.parametrize("joins", [False, True], ids=["constructor", "regroup"])
+def test_frozen_weights_may_differ_in_their_strides(ranks, joins):
+    ranks(4, unequal_layouts, joins)
+
+
 def newcomers_weights(width):
     node, nodes = dist.get_rank() // width, range(dist.get_world_size() // width)
     model = large_model(node)

@@ -153,7 +153,8 @@ def one_connection_fails(how):
             connection.shutdown(socket.SHUT_RDWR)
         elif member.replica == 1:
             drop_all_packets(connection)
-            member.optimizer._replica.set_timeout(timedelta(seconds=2))
+    if how == "stalled":  # Only the timeout ends a wait on that connection.
+        member.optimizer._replica.set_timeout(timedelta(seconds=3))
     start = time.monotonic()
     assert fails(partial(member.train, 4))
     assert time.monotonic() - start < regrouping.TIMEOUT.total_seconds() / 2

@@ -8,8 +8,10 @@ With nodes, each rank of a node does that for its slice, and the node then share
 
 from __future__ import annotations
 
+import operator
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import compress
 
 import torch
 import torch.distributed as dist
@@ -28,17 +30,17 @@ FIRST_PIECE_BYTES = 1 << 20
 Piece = list[torch.Tensor]  # Vectors of bytes, which are views of the tensors.
 
 
-def _is_vector(tensor: torch.Tensor) -> bool:
-    """Whether the tensor's bytes can be viewed as one vector."""
-    is_lazy = is_dense(tensor) and (tensor.is_conj() or tensor.is_neg())
-    return is_dense(tensor) and not is_lazy and tensor.is_contiguous() and tensor.numel() > 1
+def can_slice(tensor: torch.Tensor, device: torch.device | None = None) -> bool:
+    """Whether the tensor's bytes can be viewed as one vector, on `device` if that is given. Ranks
+    may differ in this, even for tensors of one shape."""
+    if not is_dense(tensor) or tensor.is_conj() or tensor.is_neg():
+        return False
+    return bool(tensor.is_contiguous() and tensor.numel() > 1 and device in (None, tensor.device))
 
 
-def slice_of(tensor: torch.Tensor, position: int = 0, size: int = 1) -> torch.Tensor | None:
-    """Returns the bytes of `tensor` that cross the link at this position of a node of `size` ranks,
-    or None if the tensor cannot be sliced."""
-    if not _is_vector(tensor):
-        return None
+def slice_of(tensor: torch.Tensor, position: int = 0, size: int = 1) -> torch.Tensor:
+    """Returns the bytes of `tensor` that cross the link at this position of a node of `size`
+    ranks. It requires can_slice()."""
     return tensor.detach().view(-1).view(torch.uint8).tensor_split(size)[position]
 
 
@@ -125,14 +127,15 @@ def send_vectors(
     """Collective on a group with a mailbox. Copies vectors of bytes from `source` to `targets`.
     Other ranks need only vectors of the same lengths. An error may leave them partly copied."""
     prime(comm.group, comm.memory.device, sum(map(len, vectors)) // 2, warms_up=False)
+    if progress is not None:
+        progress.restart()
     _Relay(comm, source, targets).run(_pieces(vectors), progress)
 
 
 def share_slices(within: Communicator, tensors: Sequence[torch.Tensor]) -> None:
     """Collective within a node. Gives all its ranks each rank's slice_of() the tensors."""
     for position in range(within.size):
-        slices = (slice_of(tensor, position, within.size) for tensor in tensors)
-        within.broadcast_all((each for each in slices if each is not None), position)
+        within.broadcast_all((slice_of(each, position, within.size) for each in tensors), position)
 
 
 def copy_from_first(
@@ -147,9 +150,13 @@ def copy_from_first(
     if replicas.nccl or mailbox_of(between) is None:
         return replicas.broadcast_all(tensors)
     received, unequal = replicas.received, replicas.unequal([*tensors])
-    is_long = sum(t.nbytes for t in unequal if _is_vector(t)) > FIRST_PIECE_BYTES
-    long = [tensor for tensor in unequal if is_long and _is_vector(tensor)]
-    replicas.broadcast_all((t for t in unequal if not (is_long and _is_vector(t))), compares=False)
+    goes_sliced = [False] * len(unequal)
+    if sum(t.numel() * t.element_size() for t in unequal) > FIRST_PIECE_BYTES:
+        # A node's group may take no tensor of another device.
+        can = [can_slice(tensor, None if within is None else device) for tensor in unequal]
+        goes_sliced = [*map(operator.and_, can, replicas.same(can))]
+    long = [*compress(unequal, goes_sliced)]
+    replicas.broadcast_all(compress(unequal, map(operator.not_, goes_sliced)), compares=False)
     replicas.received = received
     if not long:
         return
@@ -157,7 +164,7 @@ def copy_from_first(
     position, size = (node.rank, node.size) if node else (0, 1)
     if node and comm.rank == 0:
         node.broadcast_all(long)
-    slices = [each for tensor in long if (each := slice_of(tensor, position, size)) is not None]
+    slices = [slice_of(tensor, position, size) for tensor in long]
     what = "sending rank 0's weights" + f", 1 of {size} slices" * (size > 1)
     progress = Progress(what, sum(map(len, slices))) if replicas.rank == 0 else None
     send_vectors(comm, slices, 0, range(1, comm.size), progress)

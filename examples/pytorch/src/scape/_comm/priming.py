@@ -26,7 +26,9 @@ from . import sockets, tcp
 from .communicator import Communicator
 from .failures import explain_errors
 from .further_connections import open_backends
+from .lifeline import job_rank
 from .mailbox import EAGER_BYTES, Mailbox, mailbox_of
+from .notices import announce
 from .transport import carrier
 
 FIRST_BYTES, MOST_BYTES = 1 << 16, 1 << 26  # the bytes per rank in the first and largest exchange
@@ -164,16 +166,18 @@ class _Primer:
         per_round_trip = round(rate * self._round_trip / peers / count)
         stripe = min(max(per_round_trip // 8, STRIPE_BYTES[0]), STRIPE_BYTES[1])
         most = min(MOST_CONNECTIONS, self._most // stripe) // peers
+        valid_bytes = self._most
         while count < most and rate * self._round_trip * QUICK_ROUND_TRIPS < self._most:
             self.use(mailbox, min(GROWTH * count, most), stripe)
             if mailbox.connections == count:  # The ranks could not open more.
                 break
             hoped = rate * mailbox.connections / count
             if (found := self._try(hoped)) < LEAST_GAIN * rate:
+                valid_bytes = MOST_BYTES  # The link is full, so longer exchanges need no more.
                 break
             count, rate = mailbox.connections, found
         self.use(mailbox, count, stripe)
-        return _Plan(count, stripe, self._most, peers, round(1e6 * self._round_trip))
+        return _Plan(count, stripe, valid_bytes, peers, round(1e6 * self._round_trip))
 
 
 def prime(
@@ -200,6 +204,8 @@ def prime(
         return
     known = [p for p in comm.gather_objects(_last_plan) if p and p.suits(most, peers, round_trip)]
     if not known:
+        if job_rank(group) == 0:
+            announce(f"measuring the link, whose round trip is {1e3 * round_trip:.0f} ms")
         _last_plan = primer.measure(mailbox)
         return
     plan = _last_plan = known[0]

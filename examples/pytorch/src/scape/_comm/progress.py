@@ -18,7 +18,11 @@ class Progress:
     """Announces `what` is happening once it has lasted SECONDS. `total` is in bytes, if known."""
 
     def __init__(self, what: str, total: int | None = None) -> None:
-        self._what, self._total, self._done = what, total, 0
+        self._what, self._total = what, total
+        self.restart()
+
+    def restart(self) -> None:
+        self._done = 0
         self._start = self._shown = time.monotonic()
 
     def add(self, size: int) -> None:

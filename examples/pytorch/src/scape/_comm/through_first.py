@@ -20,7 +20,9 @@ from .transport import HOST
 class ThroughFirst(Communicator):
     """One maximum of bytes on the host, over a group that shares_messages."""
 
-    def __init__(self, group: dist.ProcessGroup | None, flags: torch.Tensor, is_needed: bool) -> None:
+    def __init__(
+        self, group: dist.ProcessGroup | None, flags: torch.Tensor, is_needed: bool
+    ) -> None:
         """Collective. After wait(), `flags` has the maximum over all ranks if rank 0 `is_needed`,
         which then blocks here. Otherwise it has the maximum of this rank's and rank 0's."""
         super().__init__(group, HOST)

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from .. import _core
 from .._comm.collectives import objects_of
 from .._comm.communicator import Communicator, Waiter, explain_errors
-from .._comm.dense_copy import send_vectors, share_slices, slice_of
+from .._comm.dense_copy import can_slice, send_vectors, share_slices, slice_of
 from .._comm.plain import load_tensors
 from .._comm.progress import Progress
 from .._comm.topology import ranks_of
@@ -82,12 +82,9 @@ def _move_set(
 
 def _fingerprint_of(tensor: torch.Tensor) -> tuple[object, int, int]:
     """Returns the tensor's shape and dtype, its hash, and its bytes if they form one vector."""
-    values, vector = tensor.dequantize() if tensor.is_quantized else tensor, slice_of(tensor)
-    return (
-        (tuple(tensor.shape), tensor.dtype),
-        fingerprint(values),
-        0 if vector is None else len(vector),
-    )
+    values = tensor.dequantize() if tensor.is_quantized else tensor
+    size = tensor.nbytes if can_slice(tensor) else 0
+    return (tuple(tensor.shape), tensor.dtype), fingerprint(values), size
 
 
 def copy_tensors(comm: Communicator, source: int, tensors: Mapping[str, torch.Tensor]) -> int:
@@ -106,8 +103,10 @@ def copy_tensors(comm: Communicator, source: int, tensors: Mapping[str, torch.Te
         if not targets:
             continue
         if comm.shares_messages and size > 0 and all(every[r][name][2] for r in targets):
-            own = slice_of(present[name]) if comm.rank in (source, *targets) else None
-            vector = torch.empty(size, dtype=torch.uint8, device="meta") if own is None else own
+            if comm.rank in (source, *targets):
+                vector = slice_of(present[name])
+            else:
+                vector = torch.empty(size, dtype=torch.uint8, device="meta")
             by_targets.setdefault(tuple(targets), []).append(vector)
         elif comm.rank == source:
             torch.save(present[name].to("cpu", copy=True), buffer := io.BytesIO())
@@ -137,18 +136,21 @@ def copy_untrained(
     node, or None if it leaves; the call is collective there too."""
     if place[1] == 1 or not comm.shares_messages:
         return copy_tensors(comm, source, tensors)
-    frozen = {
-        n: t for n, t in tensors.items() if isinstance(t, torch.nn.Parameter) and not absence(t)
+    device = comm.memory.device  # A node's group may take no tensor of another device.
+    kinds = {
+        name: (tuple(t.shape), t.dtype)
+        for name, t in tensors.items()
+        if isinstance(t, torch.nn.Parameter) and not absence(t) and can_slice(t, device)
     }
-    keys = {name: f"{name} {tuple(t.shape)} {t.dtype}" for name, t in frozen.items()}
-    slices = {n: each for n, t in frozen.items() if (each := slice_of(t, *place)) is not None}
-    others = {name: tensor for name, tensor in tensors.items() if name not in slices}
-    received = copy_tensors(comm, source, {**others, **{keys[n]: t for n, t in slices.items()}})
+    every = objects_of(comm.group, kinds)
+    sliced = [name for name, kind in kinds.items() if all(e.get(name) == kind for e in every)]
+    slices = {name: slice_of(tensors[name], *place) for name in sliced}
+    received = copy_tensors(comm, source, slices)
     if within is not None:
-        every = objects_of(within, {keys[name]: name for name in slices})
-        common = [name for key, name in every[0].items() if all(key in each for each in every)]
-        share_slices(Communicator(within, comm.memory.device), [frozen[name] for name in common])
-    return received
+        lists = objects_of(within, sliced)
+        common = sorted(set(sliced).intersection(*lists))
+        share_slices(Communicator(within, device), [tensors[name] for name in common])
+    return received + copy_tensors(comm, source, tensors)  # This sends whatever still differs.
 
 
 def equalize_copies(replica: Replica) -> list[Callable[[], None]]:

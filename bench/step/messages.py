@@ -73,7 +73,7 @@ class Messages(Workload):
         add, default = parser.add_argument, "(default: %(default)s)"
         add("--parameters", type=parameter_count, default="1B", help=f"such as 124M {default}")
         add("--compute", type=float, default=1.5, help=f"seconds of sleep per step {default}")
-        add("--ddp-connections", type=int, default=64, help=f"to each peer {default}")
+        add("--ddp-connections", type=int, default=8, help=f"to each peer {default}")
         parser.set_defaults(steps=6, warmup=9)  # between the audits of steps 8 and 16
 
     def default_peers(self) -> Sequence[str]:

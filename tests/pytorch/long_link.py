@@ -20,4 +20,4 @@ def spread_messages(connections=4, stripe_bytes=32):
     priming.FIRST_BYTES, priming.STRIPE_BYTES = 8, (stripe_bytes, stripe_bytes)
     priming.MOST_EAGER_BYTES, dense_copy.FIRST_PIECE_BYTES = 0, 1000
     microseconds = round(1e6 * ROUND_TRIP)
-    priming._last_plan = priming._Plan(connections, stripe_bytes, 1 << 40, 1, microseconds)
+    priming._last_plan = priming._Plan(connections, stripe_bytes, 1 << 40, 1, microseconds, 1e9)

@@ -45,8 +45,8 @@ LEAST_GAIN = 1.2  # The new connections are kept if they multiply the rate by th
 GOOD_SHARE = 0.7  # A trial ends early if it reaches this share of the rate that it hoped for.
 # A stripe has an eighth of what a connection carries per round trip, within these bounds.
 STRIPE_BYTES = 1 << 15, 1 << 18
-# Slots hold what a link of this many bytes per second carries in a one-way latency.
-EAGER_RATE, MOST_EAGER_BYTES = 1.25e9, 1 << 26
+# Slots hold what the link carries in a round trip, up to this. More would only add copies.
+MOST_EAGER_BYTES = 1 << 26
 
 
 class _Plan(NamedTuple):
@@ -57,6 +57,7 @@ class _Plan(NamedTuple):
     size: int
     peers: int
     microseconds: int  # of the longest round trip
+    rate: float  # in bytes per second and rank
 
     def suits(self, size: int, peers: int, round_trip: float) -> bool:
         is_alike = 0.5 < self.microseconds / 1e6 / round_trip < 2
@@ -138,14 +139,15 @@ class _Primer:
                 return self._rate(size, seconds)
             size = min(2 * size, self._most)
 
-    def use(self, mailbox: Mailbox, count: int, stripe_bytes: int) -> None:
-        """Stripes long messages over `count` connections per peer, if all ranks can open them."""
+    def use(self, mailbox: Mailbox, count: int, stripe_bytes: int, rate: float) -> None:
+        """Stripes long messages over `count` connections per peer, if all ranks can open them.
+        `rate` is the bytes per second that they are expected to carry."""
         comm, backends = self._comm, mailbox.further[:count] if count > 1 else []
         if count > max(len(backends), 1):
             address = None if mailbox.link is None else mailbox.link.address
             how = comm.rank, comm.size, mailbox.timeout(), address
             backends += open_backends(count - len(backends), *how, comm.gather_objects)
-        eager = min(max(round(EAGER_RATE * self._round_trip / 2), EAGER_BYTES), MOST_EAGER_BYTES)
+        eager = min(max(round(rate * self._round_trip), EAGER_BYTES), MOST_EAGER_BYTES)
         mailbox.spread(backends, stripe_bytes, eager)
 
     def _try(self, hoped: float) -> float:
@@ -168,7 +170,7 @@ class _Primer:
         most = min(MOST_CONNECTIONS, self._most // stripe) // peers
         valid_bytes = self._most
         while count < most and rate * self._round_trip * QUICK_ROUND_TRIPS < self._most:
-            self.use(mailbox, min(GROWTH * count, most), stripe)
+            self.use(mailbox, min(GROWTH * count, most), stripe, GROWTH * rate)
             if mailbox.connections == count:  # The ranks could not open more.
                 break
             hoped = rate * mailbox.connections / count
@@ -176,8 +178,8 @@ class _Primer:
                 valid_bytes = MOST_BYTES  # The link is full, so longer exchanges need no more.
                 break
             count, rate = mailbox.connections, found
-        self.use(mailbox, count, stripe)
-        return _Plan(count, stripe, valid_bytes, peers, round(1e6 * self._round_trip))
+        self.use(mailbox, count, stripe, rate)
+        return _Plan(count, stripe, valid_bytes, peers, round(1e6 * self._round_trip), rate)
 
 
 def prime(
@@ -211,6 +213,6 @@ def prime(
     plan = _last_plan = known[0]
     count = min(-(-plan.connections * plan.peers // peers), MOST_CONNECTIONS // peers)
     if is_first or count > mailbox.connections:
-        primer.use(mailbox, count, plan.stripe_bytes)
+        primer.use(mailbox, count, plan.stripe_bytes, plan.rate)
         if is_paced and warms_up:
             primer.warm_up()

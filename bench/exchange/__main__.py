@@ -34,7 +34,7 @@ def parse() -> argparse.Namespace:
     add("--megabytes", type=float, default=84, help=f"that each rank sends {default}")
     add("--repeats", type=int, default=6, help=f"timed exchanges of each kind {default}")
     add("--pause", type=float, default=1, help=f"seconds {default}")
-    add("--streams", type=int, nargs="+", default=[1, 4, 8, 16], help=f"of iperf3 {default}")
+    add("--streams", type=int, nargs="+", default=[1, 6, 9, 12, 16], help=f"of iperf3 {default}")
     add("--seconds", type=int, default=4, help=f"for which iperf3 is timed {default}")
     add("--omit", type=int, default=3, help=f"untimed seconds before them {default}")
     args = parser.parse_args()

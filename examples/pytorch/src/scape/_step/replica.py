@@ -134,7 +134,8 @@ class Replica:
         self.own_groups = [private] if private else []
         self.own_groups += [each for made in (tail, copies) if made for each in made.all]
         self.second: list[SecondOptimizer] = []
-        self.within, between, device = None, replicas.group, replicas.memory.device
+        self.within: dist.ProcessGroup | None = None
+        between, device = replicas.group, replicas.memory.device
         if private is not None:
             self.within, between = private.within, private.between
         elif ranks_per_node > 1:
@@ -147,19 +148,20 @@ class Replica:
         divisor = (options.gradient_divide_factor or replicas.size) / replicas.size
         model = local.rank_local.model
         order = None if options.buckets == 0 else in_forward_order(parameters, model)
-        self.parameter_sets = [
+        self.parameter_sets: list[ParameterSet] = [
             ParameterSet(members, between, self.within, options.buckets, divisor, parts.meshes)
             for members in sort_into_sets(parameters, order)
         ]
-        self.pace, self.shares = Pace(device), Shares()
+        self.pace: Pace = Pace(device)
+        self.shares: Shares = Shares()
         self._last_shares = Shares(), Shares()  # Those of the last two steps, the older one first.
-        self.edits = Edits(self.parameter_sets, audit, options)
-        self.delay = None if tail is None else Delay(tail, device)
+        self.edits: Edits = Edits(self.parameter_sets, audit, options)
+        self.delay: Delay | None = None if tail is None else Delay(tail, device)
         self.queue: GradientQueue | None = None
         if order is not None:
             beside = private if options.overlap_backward else None
             self.queue = GradientQueue(self.parameter_sets, order, beside, self.delay)
-        self.comm = self.parameter_sets[0].comm
+        self.comm: Communicator = self.parameter_sets[0].comm
         nodes = [each.node for each in self.parameter_sets if each.node]
         self.checks_waits = self.comm.checks_waits and all(each.checks_waits for each in nodes)
         self._to_abort: list[dist.ProcessGroup] = []

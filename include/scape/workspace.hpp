@@ -15,6 +15,7 @@
 #include <string>
 #include <string_view>
 
+#include <scape/detail/base/held_memory.hpp>
 #include <scape/error.hpp>
 
 namespace scape {
@@ -24,9 +25,9 @@ inline constexpr std::size_t workspace_alignment = 256;
 
 namespace detail {
 
-//! Whether MPI has failed in this process. Others may read its memory until it ends, so that
-//! host_buffer frees none, and MPI_Finalize may hang.
-inline std::atomic<bool> mpi_has_failed = false;
+inline void free_host_block(std::byte* block) noexcept {
+  ::operator delete (block, std::align_val_t{workspace_alignment});
+}
 
 //! The largest size_t stands for all sizes beyond it.
 constexpr std::size_t saturated_sum(std::size_t a, std::size_t b) noexcept {
@@ -116,20 +117,25 @@ class host_buffer {
  public:
   explicit host_buffer(std::size_t bytes)
       : data_(static_cast<std::byte*>(
-            ::operator new (bytes == 0 ? 1 : bytes, std::align_val_t{workspace_alignment}))),
-        size_(bytes) {
+                  ::operator new (bytes == 0 ? 1 : bytes, std::align_val_t{workspace_alignment})),
+              release{bytes}),
+        guard_(this->bytes()) {
     std::memset(data_.get(), 0, bytes);
   }
-  [[nodiscard]] std::span<std::byte> bytes() const noexcept { return {data_.get(), size_}; }
+  [[nodiscard]] std::span<std::byte> bytes() const noexcept {
+    return {data_.get(), data_.get_deleter().size};
+  }
 
  private:
   struct release {
-    void operator()(std::byte* p) const noexcept {
-      if (!detail::mpi_has_failed) ::operator delete (p, std::align_val_t{workspace_alignment});
+    std::size_t size;
+    SCAPE_NOINLINE void operator()(std::byte* p) const noexcept {
+      auto* const holder = detail::mpi_memory_holder.load();
+      if (holder == nullptr || !holder->adopt({p, size})) detail::free_host_block(p);
     }
   };
   std::unique_ptr<std::byte, release> data_;
-  std::size_t size_;
+  detail::guarded_memory guard_;
 };
 
 }  // namespace scape

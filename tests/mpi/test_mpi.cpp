@@ -10,6 +10,8 @@
 #include <cstdint>
 #include <exception>
 #include <limits>
+#include <memory>
+#include <optional>
 #include <span>
 #include <stdexcept>
 #include <string>
@@ -21,19 +23,34 @@
 #include <scape/comm/mpi.hpp>
 #include <scape/concepts.hpp>
 #include <scape/error.hpp>
+#include <scape/gather.hpp>
+#include <scape/workspace.hpp>
 
 #include "cases/collectives.hpp"
 #include "support/allocation_counter.hpp"
 
 namespace {
-thread_local std::vector<MPI_Request const*> cancelled;
+thread_local std::vector<MPI_Request> cancelled;  // until MPI_Test completes them
+thread_local int cancellations = 0;
+thread_local MPI_Comm watched = MPI_COMM_NULL;  // until it is freed
 thread_local int longest_send = 0;
 }  // namespace
 
 //! Replaces the library's function through MPI's profiling interface.
 int MPI_Cancel(MPI_Request* request) {
-  cancelled.push_back(request);
+  ++cancellations;
+  cancelled.push_back(*request);
   return PMPI_Cancel(request);
+}
+int MPI_Test(MPI_Request* request, int* flag, MPI_Status* status) {
+  auto const tested = *request;
+  int const code = PMPI_Test(request, flag, status);
+  if (*flag != 0) std::erase(cancelled, tested);
+  return code;
+}
+int MPI_Comm_free(MPI_Comm* comm) {
+  if (*comm == watched) watched = MPI_COMM_NULL;
+  return PMPI_Comm_free(comm);
 }
 int MPI_Isend(void const* buf, int count, MPI_Datatype datatype, int dest, int tag, MPI_Comm comm,
               MPI_Request* request) {
@@ -166,10 +183,95 @@ TEST_CASE("receives that a failure cancels are completed") {
   comm_t comm;
   if (comm.rank() == 0) {
     cancelled.clear();
+    cancellations = 0;
     exchanging<comm_t> const unanswered(comm, [](int, int) { return 8; });
     comm.abort("enough");
-    CHECK(std::ssize(cancelled) == comm.size() - 1);
-    for (auto const* const request : cancelled) CHECK(*request == MPI_REQUEST_NULL);
+    CHECK(cancellations == comm.size() - 1);
+    CHECK(cancelled.empty());
+  }
+  MPI_Barrier(MPI_COMM_WORLD);
+}
+
+constexpr std::size_t long_message = std::size_t{1} << 22;  // MPI sends it only when asked to
+
+//! Rank 0 sends `message` to rank 1, which does not receive it, and aborts.
+void abort_during_send(mpi_operations& comm, std::span<std::byte const> message) {
+  if (comm.rank() == 0) {
+    std::vector<std::int64_t> const none(at(comm.size()));
+    auto counts = none;
+    counts[1] = std::ssize(message);
+    auto const handle = comm.exchange(ctx, message, counts, {}, none);
+    comm.abort("enough");
+  }
+  MPI_Barrier(MPI_COMM_WORLD);
+}
+
+//! Runs collectives until `done` holds on all ranks. Returns false if it never does.
+template <class F>
+bool eventually(F const& done) {
+  comm_t comm;
+  for (int i = 0; i < 10'000; ++i) {
+    if (std::ranges::count(gather(ctx, comm, done() ? 1 : 0), 0) == 0) return true;
+    std::this_thread::sleep_for(1ms);
+  }
+  return false;
+}
+
+TEST_CASE("a failed send holds only its own buffer, and only until the peer has failed too") {
+  if (world_size() < 2) return;
+  std::optional<host_buffer> buffer(2 * long_message);
+  host_buffer const other(long_message);
+  auto const message = buffer->bytes().subspan(1000, long_message);
+  std::ranges::fill(buffer->bytes(), std::byte{7});
+  auto comm = std::make_unique<comm_t>();
+  MPI_Comm const handle = comm->native_handle();
+  abort_during_send(*comm, message);
+  buffer.reset();
+  CHECK_FALSE(detail::is_held_by_mpi(other.bytes()));
+  if (world_rank() == 0) {
+    REQUIRE(detail::is_held_by_mpi(message));
+    CHECK(std::ranges::count(message, std::byte{7}) == std::ssize(message));
+  }
+  MPI_Barrier(MPI_COMM_WORLD);
+  watched = handle;
+  comm.reset();
+  CHECK(eventually([&] { return watched == MPI_COMM_NULL && !detail::is_held_by_mpi(message); }));
+}
+
+TEST_CASE("no peer makes MPI read a failed send from memory that the caller may have freed") {
+  if (world_size() < 2) return;
+  static std::vector<std::byte> const message(long_message);
+  {
+    comm_t comm;
+    watched = comm.native_handle();
+    abort_during_send(comm, message);
+  }
+  int rounds = 0;
+  CHECK(eventually([&] { return ++rounds == 100; }));
+  CHECK(detail::is_held_by_mpi(message) == (world_rank() == 0));
+  if (world_rank() < 2) CHECK(watched != MPI_COMM_NULL);
+}
+
+TEST_CASE("a failed reference leaves its owner's messages alone") {
+  if (world_size() < 2) return;
+  MPI_Comm comm = MPI_COMM_NULL;  // It stays allocated, because scape's notices are never received.
+  MPI_Comm_dup(MPI_COMM_WORLD, &comm);
+  int value = 42;
+  MPI_Request request = MPI_REQUEST_NULL;
+  if (world_rank() == 0) MPI_Isend(&value, 1, MPI_INT, 1, 0, comm, &request);
+  mpi_communicator_ref(comm).abort("enough");
+  CHECK(eventually([] { return true; }));
+  if (world_rank() == 1) MPI_Irecv(&value, 1, MPI_INT, 0, 0, comm, &request);
+  MPI_Wait(&request, MPI_STATUS_IGNORE);
+}
+
+TEST_CASE("a handle may outlive its failed communicator") {
+  if (world_size() < 2) return;
+  auto comm = std::make_unique<comm_t>();
+  if (world_rank() == 0) {
+    exchanging<comm_t> const unanswered(*comm, [](int, int) { return 8; });
+    comm.reset();
+    CHECK_THROWS_AS(unanswered.handle.wait(ctx), peer_error);
   }
   MPI_Barrier(MPI_COMM_WORLD);
 }

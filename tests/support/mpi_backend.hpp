@@ -37,14 +37,14 @@ inline int world_size() {
 //! the own exception, or a runtime_error.
 template <class F>
 void in_all_processes(F const& f) {
-  detail::mpi_has_failed = false;
+  auto const failures = detail::mpi_failures.load();
   std::exception_ptr own;
   try {
     f();
   } catch (...) {
     own = std::current_exception();
   }
-  int failed = own != nullptr || detail::mpi_has_failed ? 1 : 0;
+  int failed = own != nullptr || detail::mpi_failures != failures ? 1 : 0;
   MPI_Allreduce(MPI_IN_PLACE, &failed, 1, MPI_INT, MPI_MAX, MPI_COMM_WORLD);
   if (own) std::rethrow_exception(own);
   if (failed != 0) throw std::runtime_error("a peer failed");

@@ -14,8 +14,8 @@
 //! does not meet, and is named at the deadline. A rank that throws, leaves or does not do its part
 //! within mpi_options::deadline ends the communicator: every other rank gets a peer_error that
 //! names it, now and from every later call. After a failure MPI may go on reading what unfinished
-//! operations send, and writing what was half received: a host_buffer is not freed then, and other
-//! buffers are safe if they were made before mpi_environment, which ends the process.
+//! operations send, and writing what was half received: a host_buffer is freed only after that, and
+//! other buffers are safe if they were made before mpi_environment.
 
 #include <mpi.h>
 
@@ -49,6 +49,10 @@ namespace scape {
 //! and print them there: the destructor calls MPI_Finalize, but, a second later, MPI_Abort with
 //! code 1, which ends all processes, if an exception destroys it or a communicator has failed,
 //! because MPI_Finalize could then wait for ever.
+//!
+//! A failure no longer counts once this process has recovered: it has run a collective, such as
+//! regroup(), on another communicator, and destroyed that one in order. If that communicator lacked
+//! some processes, MPI_Finalize gets its timeout plus 5 s before this process exits with code 1.
 class mpi_environment {
  public:
   //! Throws argument_error if MPI is initialised already or does not provide `thread_level`, one of
@@ -69,12 +73,13 @@ class mpi_environment {
   mpi_environment& operator=(mpi_environment const&) = delete;
   ~mpi_environment() {
     if (detail::mpi_finalized()) return;
-    if (std::uncaught_exceptions() > exceptions_ || detail::mpi_has_failed) {
+    if (std::uncaught_exceptions() > exceptions_ || !detail::mpi_recovery::is_complete()) {
       std::fflush(nullptr);
       std::this_thread::sleep_for(std::chrono::seconds(1));  // the others may have more to tell
       MPI_Abort(MPI_COMM_WORLD, 1);
     }
-    MPI_Finalize();
+    detail::mpi_cleanup::flush(std::chrono::milliseconds(200));
+    detail::mpi_recovery::finalize();
   }
 
  private:
@@ -148,7 +153,7 @@ class mpi_operations
     return start_transfer(ctx, call, detail::fold_blocks<T, Op>);
   }
 
-  //! Leaks, on purpose, what MPI may still use.
+  //! Leaks, on purpose, an engine that a handle still refers to.
   struct closer {
     void operator()(detail::mpi_engine* engine) const noexcept {
       if (engine->close()) delete engine;

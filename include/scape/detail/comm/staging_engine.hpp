@@ -76,7 +76,7 @@ class staging_engine {
     announce([&] { stopping_ = true; });
     thread_.join();
     // After a failure MPI may still access the messages, so their memory is leaked.
-    if (mpi_has_failed) [[maybe_unused]]
+    if (is_held_by_mpi(pinned_->bytes())) [[maybe_unused]]
       auto const* const leaked = pinned_.release();
   }
 

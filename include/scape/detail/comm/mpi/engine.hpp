@@ -5,12 +5,13 @@
 //! One rank of an MPI communicator: its operations in flight, its deadline, its failure, its end.
 //!
 //! A rank that cannot go on tells all others (mpi_roll_call), which look for that whenever they
-//! look at an operation that is not complete. What MPI may still touch after a failure is never
-//! freed.
+//! look at an operation that is not complete. What MPI may still touch after a failure moves to
+//! mpi_cleanup, which frees it when MPI is done with it.
 
 #include <mpi.h>
 
 #include <algorithm>
+#include <atomic>
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
@@ -30,6 +31,8 @@
 #include <scape/detail/base/comm_lock.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
 #include <scape/detail/comm/mpi/operation.hpp>
+#include <scape/detail/comm/mpi/recovery.hpp>
+#include <scape/detail/comm/mpi/remains.hpp>
 #include <scape/detail/comm/mpi/roll_call.hpp>
 #include <scape/detail/comm/mpi/support.hpp>
 #include <scape/detail/comm/mpi/typed_collective.hpp>
@@ -89,7 +92,7 @@ class mpi_engine {
               "MPI_Comm_get_attr");
     if (found != 0) wire_.largest_tag = *largest_tag;
     wire_.long_links = owner && size() > 1 && has_long_links();
-    roll_.emplace(wire_.comm, rank(), size());
+    roll_ = std::make_shared<mpi_roll_call>(wire_.comm, rank(), size());
     if (!threaded) return;
     progress_.emplace(wire_.comm, mpi_wire::unused_tag, [this] {
       // Never blocks: whoever holds the mutex may be joining this thread.
@@ -143,21 +146,28 @@ class mpi_engine {
 
   //! Returns when the operation is complete; throws if it never will be.
   void wait(mpi_operation* operation, host_context const& ctx) {
+    --handles_;
     if (!finish(*operation, ctx)) throw_failure(operation->name.operation);
   }
 
   //! Whether the operation is complete by now. Throws if it never will be.
   bool ready(mpi_operation* operation) {
-    if (advance(*operation, false, {})) return true;
-    if (has_failed()) throw_failure(operation->name.operation);
-    return false;
+    bool const complete = advance(*operation, false, {});
+    if (!complete && !has_failed()) return false;
+    --handles_;
+    if (!complete) throw_failure(operation->name.operation);
+    return true;
   }
 
   //! Waits and does not throw: a failure shows at the rank's next operation.
-  void settle(mpi_operation* operation) noexcept { finish(*operation, {}); }
+  void settle(mpi_operation* operation) noexcept {
+    --handles_;
+    finish(*operation, {});
+  }
 
   //! Ends the communicator because an exception destroys the operation's handle.
   void abandon(mpi_operation const* operation) noexcept {
+    --handles_;
     fail("it abandoned " + detail::describe(*operation) + " because of an exception");
   }
 
@@ -190,7 +200,7 @@ class mpi_engine {
     return loan_;
   }
 
-  //! Ends this rank. Returns whether MPI no longer uses anything of it.
+  //! Ends this rank. Returns whether the engine may be deleted.
   [[nodiscard]] bool close() noexcept {
     progress_.reset();
     if (mpi_finalized()) return false;
@@ -199,11 +209,17 @@ class mpi_engine {
     } else if (unused_.size() < operations_.size()) {
       fail("it destroyed its communicator before its operations were complete");
     }
+    if (!failure_ && (!owner_ || leave())) {
+      if (owner_) MPI_Comm_free(&wire_.comm);
+      if (roll_->started() > 0) mpi_recovery::note(failures_seen_, size(), deadline_);
+      mpi_cleanup::flush();
+    } else {
+      if (!failure_) hand_over({});
+      mpi_cleanup::instance().close(remains_);
+    }
     if (!owner_) MPI_Comm_set_errhandler(wire_.comm, callers_);
     MPI_Errhandler_free(&callers_);
-    if (failure_ || (owner_ && !leave())) return false;
-    if (owner_) MPI_Comm_free(&wire_.comm);
-    return true;
+    return handles_ == 0;
   }
 
  private:
@@ -261,7 +277,7 @@ class mpi_engine {
       if (here != 0) return *result;
       if (clock::now() < until) continue;
       static_cast<void>(result.release());
-      mpi_has_failed = true;
+      ++mpi_failures;
       throw peer_error(
           std::string(who_.operation),
           "1 or more of the " + std::to_string(size()) + " ranks did not come" + within_deadline(),
@@ -274,6 +290,7 @@ class mpi_engine {
   }
 
   [[nodiscard]] mpi_operation& begin(collective_name const& name) {
+    failures_seen_ = mpi_failures;
     return begin(name, roll_->started());
   }
   //! `started` counts the operations among which this one is numbered.
@@ -288,6 +305,7 @@ class mpi_engine {
     unused_.pop_back();
     operation.begin(name);
     operation.number = started++;
+    ++handles_;
     return operation;
   }
 
@@ -356,6 +374,7 @@ class mpi_engine {
 
   //! Whether the operation is complete. Ends the communicator if it is late or never will be.
   bool advance(mpi_operation& awaited, bool late, host_context const& ctx) {
+    mpi_cleanup::poll();
     std::lock_guard const lock(mutex_);
     follow_up(ctx);
     if (!awaited.has_follow_up && awaited.complete()) {
@@ -410,17 +429,16 @@ class mpi_engine {
   //! From now on nothing is started, and what can be taken back is.
   void end(mpi_failure failure) noexcept {
     failure_ = std::move(failure);
-    mpi_has_failed = true;
+    ++mpi_failures;
     progress_.reset();
+    std::vector<mpi_piece> unfinished;
     for (auto const& operation : operations_) {
-      if (!operation->complete()) operation->withdraw();
+      if (!operation->complete()) operation->withdraw(unfinished);
     }
-    auto const until = clock::now() + std::chrono::milliseconds(200);
-    for (mpi_backoff pause;; pause()) {
-      bool ended = roll_->sent();
-      for (auto const& operation : operations_) ended &= operation->receives_ended();
-      if (ended || clock::now() >= until) return;
-    }
+    hand_over(unfinished);
+  }
+  void hand_over(std::span<mpi_piece const> unfinished) {
+    remains_ = mpi_cleanup::instance().add({wire_.comm, owner_, rank(), size(), roll_, unfinished});
   }
 
   //! The destructor's part of an orderly end: all ranks leave, or the deadline is over.
@@ -432,7 +450,8 @@ class mpi_engine {
       roll_->listen();
       over = roll_->complete() && roll_->sent();
     }
-    if (roll_->broken()) mpi_has_failed = true;
+    // An idle communicator learns late of a failure that another one has reported meanwhile.
+    if (roll_->broken() && failures_seen_ == mpi_failures) ++mpi_failures;
     return over && !roll_->broken();
   }
 
@@ -456,7 +475,10 @@ class mpi_engine {
   std::vector<mpi_typed_collective*> follow_ups_;  // oldest first
   std::recursive_mutex mutex_;  // keeps the progress thread off follow_ups_ and failure_
   comm_lock loan_;
-  std::optional<mpi_roll_call> roll_;
+  std::shared_ptr<mpi_roll_call> roll_;
+  mpi_remains* remains_ = nullptr;             // mpi_cleanup owns them
+  std::atomic<int> handles_ = 0;               // counts those that still refer to this engine
+  std::int64_t failures_seen_ = mpi_failures;  // when the last collective started
   std::optional<mpi_failure> failure_;
   std::optional<mpi_progress_thread> progress_;
 };

@@ -39,7 +39,8 @@ inline std::size_t mpi_piece_bytes = std::numeric_limits<int>::max();
 //! Where messages go. The communicator may be shared with its owner's messages, which have lower
 //! tags; MPI guarantees those up to 32767.
 struct mpi_wire {
-  static constexpr int notice_tag = 16384, unused_tag = 16385, first_tag = 16386;
+  static constexpr int notice_tag = 16384, unused_tag = 16385, release_tag = 16386;
+  static constexpr int first_tag = 16387;
 
   MPI_Comm comm = MPI_COMM_NULL;
   int largest_tag = 32767;
@@ -59,6 +60,14 @@ struct mpi_wire {
 
 //! Sequences of messages that sender and receiver post in the same order.
 enum class mpi_channel { collective, second_round, point_to_point };
+
+//! Describes one send or receive that was posted to MPI.
+struct mpi_piece {
+  MPI_Request request = MPI_REQUEST_NULL;
+  int peer = 0;
+  std::span<std::byte const> data;
+  bool sends = false;
+};
 
 //! Serves one operation after the other and keeps its memory for the next.
 class mpi_operation {
@@ -114,7 +123,8 @@ class mpi_operation {
       auto const part = data.first(std::min({most, limit, mpi_piece_bytes}));
       int const n = static_cast<int>(part.size());
       auto* const request =
-          &pieces_.emplace_back(piece{MPI_REQUEST_NULL, peer, n, std::is_const_v<Byte>}).request;
+          &pieces_.emplace_back(mpi_piece{MPI_REQUEST_NULL, peer, part, std::is_const_v<Byte>})
+               .request;
       int result = MPI_SUCCESS;
       if constexpr (std::is_const_v<Byte>) {
         // A point-to-point send completes only once its receive has started.
@@ -155,7 +165,7 @@ class mpi_operation {
     if (here == 0) return {};
     std::int64_t expected = 0;
     for (auto const& part : pieces_) {
-      if (part.peer == peer && !part.sends) expected += part.bytes;
+      if (part.peer == peer && !part.sends) expected += std::ssize(part.data);
     }
     for (std::string const other : {"all_gather", "exchange"}) {
       auto const sent = length_of(wire, other, status);
@@ -170,35 +180,21 @@ class mpi_operation {
     return {};
   }
 
-  //! Gives an incomplete operation up and takes the receives back that no message has come for.
-  void withdraw() noexcept {
+  //! Gives an incomplete operation up, and cancels the receives that no message has come for. Its
+  //! requests move to `unfinished`, whose owner must complete them.
+  void withdraw(std::vector<mpi_piece>& unfinished) {
     code = MPI_ERR_PENDING;
     for (auto& part : pieces_) {
-      if (!part.sends && part.request != MPI_REQUEST_NULL) MPI_Cancel(&part.request);
+      if (part.request == MPI_REQUEST_NULL) continue;
+      if (!part.sends) MPI_Cancel(&part.request);
+      unfinished.push_back(part);
+      part.request = MPI_REQUEST_NULL;
     }
-  }
-
-  //! After `withdraw`: completes the cancelled receives, as MPI_Cancel requires, and returns
-  //! whether all are complete. Never waits, since a receive that a dead peer has begun cannot be
-  //! cancelled.
-  [[nodiscard]] bool receives_ended() noexcept {
-    bool ended = true;
-    for (auto& part : pieces_) {
-      if (!part.sends && part.request != MPI_REQUEST_NULL && !arrived(part)) ended = false;
-    }
-    return ended;
   }
 
  private:
-  struct piece {
-    MPI_Request request;
-    int peer;
-    int bytes;
-    bool sends;
-  };
-
   //! One by one: MPI_Testall reports errors to MPI_COMM_WORLD's handler in some MPIs.
-  [[nodiscard]] bool arrived(piece& part) noexcept {
+  [[nodiscard]] bool arrived(mpi_piece& part) noexcept {
     int here = 0;
     int const result = MPI_Test(&part.request, &here, MPI_STATUS_IGNORE);
     if (result != MPI_SUCCESS) code = result;
@@ -233,7 +229,7 @@ class mpi_operation {
 
   mpi_channel channel_ = mpi_channel::collective;
   std::uint64_t fingerprint_ = 0;
-  std::vector<piece> pieces_;
+  std::vector<mpi_piece> pieces_;
   std::size_t done_ = 0;  // those before this one have arrived
 };
 

@@ -109,6 +109,10 @@ class mpi_roll_call {
   [[nodiscard]] bool broken() const noexcept {
     return first(mpi_ending::failed) >= 0 || first(mpi_ending::gave_up) >= 0;
   }
+  //! Returns whether any rank, including this one, ended other than in order.
+  [[nodiscard]] bool any_failed() const noexcept {
+    return broken() || (!silent(rank_) && at(rank_).ending != mpi_ending::left);
+  }
   //! The lowest peer that has left without starting its part of the operation, -1 if there is none.
   [[nodiscard]] int deserter(mpi_operation const& operation) const noexcept {
     if (operation.is_message()) {

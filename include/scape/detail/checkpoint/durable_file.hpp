@@ -125,35 +125,58 @@ inline void create_if_missing(std::filesystem::path const& path) {
   if (!file && errno != EEXIST) throw_errno(errno);
 }
 
-//! Replaces the file `path` with the output of write(std::ostream&). The output goes to the locked
-//! file `path`.tmp, which is then synced and renamed. A crash at any moment therefore leaves either
-//! the old file or the complete new one.
+//! A file that replaces `path` once it is complete. Until commit(), it is the locked file
+//! `path`.tmp, which the destructor deletes. A crash at any moment therefore leaves either the old
+//! file or the complete new one.
+class durable_file {
+ public:
+  explicit durable_file(std::filesystem::path const& path)
+      : path_(path.string()),
+        temporary_(path_ + ".tmp"),
+        folder_(open_folder(path.parent_path())),
+        file_(create_locked(temporary_)) {}
+  durable_file(durable_file const&) = delete;
+  durable_file& operator=(durable_file const&) = delete;
+  ~durable_file() {
+    if (!renamed_) ::unlink(temporary_.c_str());
+  }
+
+  //! Returns the descriptor to write to.
+  [[nodiscard]] int get() const noexcept { return file_.get(); }
+  //! Syncs the file and renames it.
+  void commit() {
+    if (::fsync(get()) != 0 || ::rename(temporary_.c_str(), path_.c_str()) != 0) throw_errno(errno);
+    renamed_ = true;
+    // Some file systems have no way to flush a folder.
+    if (::fsync(folder_.get()) != 0 && errno != EINVAL) throw_errno(errno);
+  }
+
+ private:
+  static int open_folder(std::filesystem::path const& path) {
+    int const folder = ::open(path.empty() ? "." : path.c_str(), O_RDONLY | O_CLOEXEC);
+    if (folder < 0) throw_errno(errno);
+    return folder;
+  }
+
+  std::string path_, temporary_;
+  descriptor folder_, file_;
+  bool renamed_ = false;
+};
+
+//! Replaces the file `path` with the output of write(std::ostream&), by way of a durable_file.
 template <class Write>
 void write_durably(std::filesystem::path const& path, Write const& write) {
-  auto const parent = path.parent_path();
-  descriptor const folder(::open(parent.empty() ? "." : parent.c_str(), O_RDONLY | O_CLOEXEC));
-  if (!folder) throw_errno(errno);
-  auto const temporary = path.string() + ".tmp";
-  descriptor const file(create_locked(temporary));
+  durable_file file(path);
+  descriptor_buffer buffer(file.get());
+  std::ostream out(&buffer);
   try {
-    descriptor_buffer buffer(file.get());
-    std::ostream out(&buffer);
-    try {
-      write(out);
-      out.flush();
-    } catch (...) {
-      if (buffer.error() == 0) throw;
-    }
-    if (buffer.error() != 0) throw_errno(buffer.error());
-    if (::fsync(file.get()) != 0 || ::rename(temporary.c_str(), path.c_str()) != 0) {
-      throw_errno(errno);
-    }
+    write(out);
+    out.flush();
   } catch (...) {
-    ::unlink(temporary.c_str());
-    throw;
+    if (buffer.error() == 0) throw;
   }
-  // Some file systems have no way to flush a folder.
-  if (::fsync(folder.get()) != 0 && errno != EINVAL) throw_errno(errno);
+  if (buffer.error() != 0) throw_errno(buffer.error());
+  file.commit();
 }
 
 }  // namespace scape::detail

@@ -41,12 +41,10 @@ struct interrupted_set {
   }
 };
 
-//! Lists the sets that were saved after failures, oldest first. Throws checkpoint_error if their
-//! subfolder exists but cannot be read.
-[[nodiscard]] inline std::vector<interrupted_set> list_interrupted(
-    caller who, std::filesystem::path const& folder) {
+//! Groups files that were saved after failures into sets, oldest first.
+[[nodiscard]] inline std::vector<interrupted_set> group_interrupted(checkpoint_files const& found) {
   std::map<std::pair<std::uint32_t, int>, interrupted_set> by_job;
-  for (auto const& [named, ranks] : list_checkpoints(who, interrupted_folder(folder), {}).sets) {
+  for (auto const& [named, ranks] : found) {
     auto& [set, files] = by_job[{named.id, named.ranks}];
     set = {std::max(set.run, named.run), std::max(set.step, named.step), named.id, named.ranks};
     for (auto const rank : ranks) files[rank] = named;
@@ -56,6 +54,13 @@ struct interrupted_set {
   for (auto& entry : by_job) all.push_back(std::move(entry.second));
   std::ranges::sort(all, {}, &interrupted_set::set);
   return all;
+}
+
+//! Lists the sets that were saved after failures, oldest first. Throws checkpoint_error if their
+//! subfolder exists but cannot be read.
+[[nodiscard]] inline std::vector<interrupted_set> list_interrupted(
+    caller who, std::filesystem::path const& folder) {
+  return group_interrupted(list_checkpoints(who, interrupted_folder(folder), {}).sets);
 }
 
 //! Deletes each interrupted set for which outdated(set) is true. Errors are ignored, because the

@@ -14,6 +14,7 @@
 #include <limits>
 #include <optional>
 #include <ostream>
+#include <random>
 #include <span>
 #include <stdexcept>
 #include <string>
@@ -28,6 +29,8 @@
 #include <scape/detail/checkpoint/rank_file.hpp>
 #include <scape/detail/checkpoint/residual_mean.hpp>
 #include <scape/detail/checkpoint/set_reader.hpp>
+#include <scape/detail/checkpoint/site_choice.hpp>
+#include <scape/detail/checkpoint/sites.hpp>
 #include <scape/detail/checkpoint/staged_weights.hpp>
 #include <scape/detail/comm/gather_values.hpp>
 #include <scape/detail/optimizer/internals.hpp>
@@ -53,6 +56,10 @@ class custom_optimizer_checkpoints;
 //! A folder that all ranks see, on one machine or on a shared file system. Every rank has an object
 //! of its own, for as long as it trains.
 //!
+//! With checkpoint_disk::per_site, the ranks may see different folders, which must be writable.
+//! Those that see the same one form a site. save() then sends every file to the other sites over
+//! the optimizer's communicators, so that each site can load() alone.
+//!
 //! A file "run-<r>-<id>.step-<s>.rank-<p>-of-<P>.scape" holds this rank's shard of the weights and
 //! the optimizer's state. It is complete or not there, whatever happens while it is written. A set
 //! is complete when the files of all its ranks are there, so a rank that dies while it saves leaves
@@ -72,9 +79,13 @@ class checkpoint_directory {
   //! For load(): the newest set, whatever its step.
   static constexpr std::int64_t any_step = std::numeric_limits<std::int64_t>::max();
   //! `keep`: older complete sets that stay beside the one that was written last, at least 1. While
-  //! one is written, there are keep + 2 on the disk.
-  explicit checkpoint_directory(std::filesystem::path folder, int keep = 1)
-      : folder_{std::move(folder), keep} {
+  //! one is written, there are keep + 2 on the disk. If the ranks pass different values of `disk`,
+  //! save() and load() throw argument_error on all.
+  explicit checkpoint_directory(std::filesystem::path folder, int keep = 1,
+                                checkpoint_disk disk = checkpoint_disk::shared)
+      : folder_{std::move(folder), keep}, disk_(disk) {
+    detail::expect(disk == checkpoint_disk::shared || disk == checkpoint_disk::per_site,
+                   "checkpoint_directory", "disk is neither shared nor per_site");
     detail::expect(keep >= 1, "checkpoint_directory",
                    [&] { return "keep is " + std::to_string(keep) + ", expected 1 or more"; });
     detail::expect(!folder_.path.empty(), "checkpoint_directory", "the folder has no name");
@@ -91,6 +102,9 @@ class checkpoint_directory {
   //! With saved_residuals::mean the ranks average their residuals over the communicator first. The
   //! running job keeps its own; after a load() every rank has the mean. Ranks that pass different
   //! values all throw argument_error.
+  //!
+  //! With checkpoint_disk::per_site it returns once every site has the complete set. If any rank
+  //! cannot write, all throw. The copies need up to 129 MiB of the context's memory.
   //!
   //! After a failed step it asks no peer, and writes what is left of this rank's state, with all
   //! its weights, into the subfolder "interrupted". If it finds a peer gone itself, it throws, and
@@ -129,6 +143,11 @@ class checkpoint_directory {
   //! sets up to this step count, and once one is loaded, later ones are deleted. Changes in flight
   //! are applied here unless the next step is delayed. A set in "interrupted" comes first if it is
   //! the newest; the call then warns, and returns the ranks that are lost.
+  //!
+  //! With checkpoint_disk::per_site, each site offers its newest set, and the one with the latest
+  //! step is copied to the sites that lack it. Sets of later runs with earlier steps move to the
+  //! subfolder "superseded". A set in "interrupted" is used only if the sites together have all its
+  //! ranks' files, or have no complete set. The call warns in both cases.
   template <detail::library_optimizer Optimizer, detail::weights_range Weights>
   std::optional<loaded_checkpoint> load(typename Optimizer::context_type const& ctx,
                                         Optimizer& optimizer, Weights&& weights,
@@ -136,13 +155,17 @@ class checkpoint_directory {
     auto const who = caller_of("checkpoint_directory::load", optimizer);
     auto const all = checked_weights<true>(who, ctx, optimizer, weights);
     auto const local = share_of(optimizer);
-    gather_reports(who, ctx, optimizer, {});  // so no rank is still saving
+    auto const met = meet(who, ctx, optimizer, {});  // so no rank is still saving
+    auto const sites = sites_of(who, ctx, optimizer, met);
+    auto const in_site = sites ? sites->in_site() : who;
     listing there;
     detail::interrupted_set failure;
     auto const first =
         gather_reports(who, ctx, optimizer, folder_.scan(who, there, last, &failure));
-    auto untried = there.complete(last);
+    auto untried = sites ? std::vector<checkpoint_set>() : there.complete(last);
     auto ranks = first;
+    std::optional<detail::site_choice> choice;
+    if (sites) choice.emplace(*sites, there.sets, last).fetch_next(ranks[0], failure);
     loaded_checkpoint result;
     while (ranks[0].interrupted || ranks[0].next.ranks > 0) {  // rank 0 chooses
       bool const interrupted = ranks[0].interrupted;
@@ -170,12 +193,13 @@ class checkpoint_directory {
                          [&] { staged.all_gather(who, ctx, replicas, detail::runs_of(all)); });
         if constexpr (detail::has_parts<Optimizer>) optimizer.finish_load(ctx, all);
         if (!detail::internals::of(local.optimizer).delays()) optimizer.deliver(ctx, weights);
+        if (choice) choice->finish(there, result);
         folder_.begin_run(first, there, result.set, detail::is_format2(result.set));
         for (auto const& [set, files] : there.sets) {
           if (set.step > last && folder_.run.may_delete(set, files))
-            detail::remove_own_files(who, folder_.path, set, files);
+            detail::remove_own_files(in_site, folder_.path, set, files);
         }
-        if (who.rank == 0) {
+        if (in_site.rank == 0) {
           detail::remove_interrupted(who, folder_.path,
                                      [&](auto const& s) { return s.set.step > last; });
         }
@@ -187,13 +211,13 @@ class checkpoint_directory {
       }
       auto& text = result.passed_over;
       text += (text.empty() ? "" : "; ") + why;
+      if (choice) choice->fetch_next(ranks[0], failure);
     }
     for (auto const& rank : ranks) {
       if (rank.next.ranks == 0) continue;
-      detail::fail_checkpoint(who, "a rank sees a checkpoint of step " +
-                                       std::to_string(rank.next.step) + " in '" +
-                                       folder_.path.string() +
-                                       "', and rank 0 sees none; give all ranks the same folder");
+      detail::fail_checkpoint(
+          who, "a rank sees a checkpoint of step " + std::to_string(rank.next.step) + " in '" +
+                   folder_.path.string() + "', and rank 0 sees none; " + disk_advice);
     }
     if (!result.passed_over.empty()) {
       detail::fail_checkpoint(who, "no checkpoint can be used; " + result.passed_over);
@@ -203,7 +227,7 @@ class checkpoint_directory {
                    }));
     folder_.begin_run(first, last == any_step ? there : listing{}, {},
                       false);  // later sets are to stay
-    expect_shared(who, ctx, optimizer);
+    if (!sites) expect_shared(who, ctx, optimizer);
     run_of(optimizer) = folder_.run;
     return std::nullopt;
   }
@@ -255,6 +279,9 @@ class checkpoint_directory {
   using report = detail::checkpoint_report;
   using outcome = detail::checkpoint_outcome;
 
+  static constexpr char const* disk_advice =
+      "give all ranks the same folder, or pass checkpoint_disk::per_site";
+
   template <class Optimizer>
   using runtime_of = detail::runtime<typename Optimizer::context_type>;
 
@@ -304,9 +331,12 @@ class checkpoint_directory {
     if (folder_.run.number == 0) folder_.run = run_of(optimizer);
     auto const& hasher = detail::internals::part_state(optimizer).hasher;
     hasher.start(who, ctx, all.data());
-    auto const mean = begin_save(who, ctx, optimizer, residuals);  // waits for the stream
+    auto const met = begin_save(who, ctx, optimizer, residuals);  // waits for the stream
+    auto const mean = mean_of(who, ctx, optimizer, residuals);
     report saved;
     saved.weights = hasher.result(who);
+    auto const sites = sites_of(who, ctx, optimizer, met);
+    auto const in_site = sites ? sites->in_site() : who;
     checkpoint_set now{folder_.run.number, optimizer.calls(), folder_.run.id, who.size};
     if (now.run == 0 || now.step <= folder_.run.saved) {  // new, or it may have gone back
       listing there;
@@ -322,16 +352,17 @@ class checkpoint_directory {
       auto const later = std::ranges::lower_bound(sets, now);
       folder_.begin_run(ranks, there, later == sets.begin() ? checkpoint_set{} : *std::prev(later),
                         folder_.run.migrated);
-      expect_shared(who, ctx, optimizer);
+      if (!sites) expect_shared(who, ctx, optimizer);
       now.run = folder_.run.number;
       now.id = folder_.run.id;
     }
     folder_.run.saved = now.step;  // on all ranks, also where this fails
+    folder_.run.job = detail::internals::part_state(optimizer).origin.job;
     run_of(optimizer) = folder_.run;
     listing there;
     std::exception_ptr failure;
     try {
-      there = write_file(who, ctx, own, detail::runs_of(all), mean, now);
+      there = write_file(who, in_site, ctx, own, detail::runs_of(all), mean, now);
     } catch (peer_error const&) {
       throw;
     } catch (...) {  // of this rank alone; the others are waiting for it
@@ -339,11 +370,12 @@ class checkpoint_directory {
     }
     // so every rank that returns finds the others' files
     auto const savers = gather_reports(who, ctx, optimizer, saved);
+    if (sites) sites->complete(now, failure);
     if (failure) std::rethrow_exception(failure);
     if (who.rank == 0) warn_if_weights_differ(who, savers, now);
     if (there.first_save) folder_.end_first_save(who);
-    folder_.discard(who, there, now);
-    if (auto const before = there.complete(); who.rank == 0 && !before.empty()) {
+    folder_.discard(in_site, there, now);
+    if (auto const before = there.complete(); in_site.rank == 0 && !before.empty()) {
       detail::remove_interrupted(who, folder_.path,
                                  [&](auto const& set) { return !set.follows(before.back()); });
     }
@@ -383,12 +415,10 @@ class checkpoint_directory {
                             });
   }
 
-  //! Collective, since a set without all ranks' files is of no use. Returns the state with the
-  //! residuals' mean, if that is to be saved.
+  //! Collective, since a set without all ranks' files is of no use. Returns meet()'s reports.
   template <class Optimizer>
-  std::optional<detail::mean_state> begin_save(detail::caller who,
-                                               typename Optimizer::context_type const& ctx,
-                                               Optimizer& optimizer, saved_residuals residuals) {
+  std::vector<report> begin_save(detail::caller who, typename Optimizer::context_type const& ctx,
+                                 Optimizer& optimizer, saved_residuals residuals) {
     bool const mean = residuals == saved_residuals::mean;
     detail::expect(mean || residuals == saved_residuals::per_rank, who,
                    "residuals is neither per_rank nor mean");
@@ -397,19 +427,31 @@ class checkpoint_directory {
     report own;
     own.residuals = residuals;
     own.next = {folder_.run.number, folder_.run.saved, folder_.run.id};
-    auto const ranks = gather_reports(who, ctx, optimizer, own);
+    // Sites that go on apart would otherwise give different files the same names.
+    own.regrouped = disk_ == checkpoint_disk::per_site && folder_.run.job != state.origin.job;
+    auto const ranks = meet(who, ctx, optimizer, own);
     for (auto const& rank : ranks) {
       detail::expect(rank.residuals == residuals, who,
                      "only some ranks save the residuals' mean; pass the same value on all");
     }
     auto const [oldest, newest] = std::ranges::minmax(ranks, {}, &report::next);
-    if (state.origin.generation > 0 && oldest.next < newest.next) {  // they begin a run together
+    bool const apart = oldest.next < newest.next || std::ranges::any_of(ranks, &report::regrouped);
+    if (state.origin.generation > 0 && apart) {  // they begin a run together
       folder_.run = detail::checkpoint_run{.number = newest.next.run,
                                            .id = newest.next.id,
                                            .migrated = folder_.run.migrated,
                                            .saved = any_step};
     }
-    if (!mean) return std::nullopt;
+    return ranks;
+  }
+  //! Collective. Returns the state with the residuals' mean, if that is to be saved.
+  template <class Optimizer>
+  static std::optional<detail::mean_state> mean_of(detail::caller who,
+                                                   typename Optimizer::context_type const& ctx,
+                                                   Optimizer& optimizer,
+                                                   saved_residuals residuals) {
+    if (residuals != saved_residuals::mean) return std::nullopt;
+    auto& state = detail::internals::part_state(optimizer);
     return between_replicas(optimizer, [&] {
       return detail::mean_state(who, ctx, *state.comm, state.where,
                                 detail::view_of(who, state, ctx));
@@ -427,15 +469,16 @@ class checkpoint_directory {
   //! Writes this rank's file of `now`. Returns what the folder had before, and whether it has the
   //! marker of a first save.
   template <class Context, class Share, class Weights>
-  listing write_file(detail::caller who, Context const& ctx, Share const& own,
-                     Weights const& weights, std::optional<detail::mean_state> const& mean,
+  listing write_file(detail::caller who, detail::caller in_site, Context const& ctx,
+                     Share const& own, Weights const& weights,
+                     std::optional<detail::mean_state> const& mean,
                      checkpoint_set const& now) const {
     auto there = folder_.list(who);
     for (auto const& [set, ranks] : there.sets) {
       if (detail::is_complete(set, ranks) && set.run >= folder_.run.number)
         folder_.expect_own(who, set);
     }
-    folder_.discard_incomplete(who, there, now);
+    folder_.discard_incomplete(in_site, there, now);
     bool const first_save = who.size > 1 && there.complete().empty();
     auto const write = [&](std::ostream& out) {
       detail::write_part(who, out, own.part);
@@ -459,15 +502,49 @@ class checkpoint_directory {
       optimizer.wait_for_masks(ctx);
       ranks = gather(ctx, *optimizer.ranks_, own);
     } else {
-      auto free = ctx;  // between reduce() and update(), the scratch memory holds messages
       auto const& state = detail::internals::of(optimizer);
-      if (state.order.is_at(detail::step_phase::update)) free.scratch = {};
-      ranks = detail::gather_values(who, free, *state.comm, ranks);
+      ranks = detail::gather_values(who, free_context(ctx, state), *state.comm, ranks);
     }
     for (auto const& rank : ranks) {
       if (rank.result == outcome::failed) detail::fail_checkpoint(who, rank.why.data());
     }
     return ranks;
+  }
+  template <class Context, class State>
+  static Context free_context(Context ctx, State const& state) {
+    // Between reduce() and update(), the scratch memory holds messages.
+    if (state.order.is_at(detail::step_phase::update)) ctx.scratch = {};
+    return ctx;
+  }
+  //! This is the first gather_reports() of a call, in which the ranks compare their `disk`.
+  template <class Optimizer>
+  std::vector<report> meet(detail::caller who, typename Optimizer::context_type const& ctx,
+                           Optimizer& optimizer, report own) const {
+    own.disk = disk_;
+    if (disk_ == checkpoint_disk::per_site) own.id = std::random_device()();
+    auto ranks = gather_reports(who, ctx, optimizer, own);
+    for (auto const& rank : ranks) {
+      detail::expect(rank.disk == disk_, who,
+                     "only some ranks pass checkpoint_disk::per_site; pass the same value on all");
+    }
+    return ranks;
+  }
+  //! Collective. Finds the sites, unless the disk is shared. `met` is the result of meet().
+  template <class Optimizer>
+  std::optional<detail::site_folders> sites_of(detail::caller who,
+                                               typename Optimizer::context_type const& ctx,
+                                               Optimizer& optimizer,
+                                               std::span<report const> met) const {
+    if (disk_ == checkpoint_disk::shared) return std::nullopt;
+    auto const id = static_cast<std::uint32_t>(met[0].id);
+    if constexpr (detail::has_parts<Optimizer>) {
+      return detail::site_folders(detail::network_of_nodes(who, ctx, *optimizer.ranks_),
+                                  folder_.path, id);
+    } else {
+      auto const& state = detail::internals::of(optimizer);
+      return detail::site_folders(
+          detail::network_of_ranks(who, free_context(ctx, state), *state.comm), folder_.path, id);
+    }
   }
 
   //! Collective: throws on every rank unless all see a file that rank 0 makes for a moment.
@@ -493,7 +570,7 @@ class checkpoint_directory {
         if (std::filesystem::exists(mark)) return;
         throw std::runtime_error("rank " + std::to_string(who.rank) +
                                  " does not see what rank 0 writes to '" + folder_.path.string() +
-                                 "'; give all ranks the same folder");
+                                 "'; " + disk_advice);
       });
     } catch (...) {
       forget();
@@ -504,6 +581,7 @@ class checkpoint_directory {
   }
 
   detail::checkpoint_folder folder_;
+  checkpoint_disk disk_;
 };
 
 }  // namespace scape

@@ -46,6 +46,12 @@ enum class saved_residuals : std::uint8_t {
   mean       //!< the mean residual is saved in shards, so more ranks do not enlarge a checkpoint
 };
 
+//! Says whether the ranks of a checkpoint_directory see one folder.
+enum class checkpoint_disk {
+  shared,   //!< All ranks see the same folder.
+  per_site  //!< The ranks that see the same folder form a site, and every site keeps all files.
+};
+
 //! The result of checkpoint_directory::load(), which says from which checkpoint training resumes.
 //! It supports the structured binding `auto [set, passed_over]`.
 struct loaded_checkpoint {

@@ -40,6 +40,7 @@ struct checkpoint_run {
   checkpoint_files seen = {};  //!< the files that were in the folder when the run began
   bool migrated = false;       //!< the training has loaded a format 2 set
   std::int64_t saved = 0;      //!< the last step that the run saved
+  std::uint64_t job = 0;       //!< the lineage's id of the ranks that saved it
 
   [[nodiscard]] bool owns(checkpoint_set const& set) const noexcept {
     return number > 0 && set.run == number && set.id == id;

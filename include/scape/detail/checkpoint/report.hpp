@@ -29,7 +29,9 @@ struct checkpoint_report {
   std::uint64_t balance = 0;  // this rank's term of the checksum in shared_reading.hpp
   std::uint64_t weights = 0;  // the hash of the weights that this rank has saved from
   bool interrupted = false;   // a set saved after a failure should be tried before `next`
+  bool regrouped = false;     // the ranks have changed since the run's last save
   saved_residuals residuals = saved_residuals::per_rank;
+  checkpoint_disk disk = checkpoint_disk::shared;
   std::array<char, 512> why = {};
 };
 

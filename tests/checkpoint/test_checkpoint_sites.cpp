@@ -1,0 +1,417 @@
+// SPDX-License-Identifier: Apache-2.0
+
+// These tests cover checkpoint_disk::per_site, with the recommended settings.
+
+#include <doctest/doctest.h>
+
+#include <algorithm>
+#include <atomic>
+#include <cstddef>
+#include <cstdint>
+#include <filesystem>
+#include <fstream>
+#include <functional>
+#include <iterator>
+#include <map>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include <scape/checkpoint.hpp>
+#include <scape/comm/threads.hpp>
+#include <scape/optim/recipe.hpp>
+
+#include "support/counting_communicator.hpp"
+#include "support/mortal_communicator.hpp"
+#include "support/raises.hpp"
+#include "support/regroup_rig.hpp"
+#include "support/temporary_folder.hpp"
+#include "support/thread_backend.hpp"
+#include "support/warning_log.hpp"
+
+namespace scape::testing::sites {
+namespace {
+
+namespace fs = std::filesystem;
+
+layout model(int ranks) {
+  return {700,
+          ranks,
+          {{.name = "first", .length = 400, .columns = 20},
+           {.name = "bias", .offset = 400, .length = 44, .columns = 1},
+           {.name = "second", .offset = 444, .length = 256, .columns = 16}},
+          settings_of(recipe_name::recommended).shards};
+}
+sparse_optimizer_options recommended() {
+  auto options = settings_of(recipe_name::recommended).options;
+  options.ramp_steps = 1;
+  return options;
+}
+
+//! A rank of a flat job or of a hierarchy.
+class member {
+ public:
+  //! A `width` of 0 makes the job flat.
+  member(mortal_job& job, int number, int width, fs::path const& path)
+      : rank(number), folder(path, 1, checkpoint_disk::per_site) {
+    if (width == 0) {
+      flat_.emplace(comm_.emplace(job.flat(rank, life)), model(job.size()), recommended());
+    } else {
+      nested_.emplace(nodes_.emplace(job.by_nodes(rank, life)), model(job.size()), recommended());
+    }
+  }
+
+  template <class F>
+  auto with(F const& f) {
+    return flat_ ? f(*flat_) : f(*nested_);
+  }
+  void train(std::int64_t last) {
+    with([&](auto& t) {
+      while (t.opt.calls() < last) t.step();
+    });
+  }
+  void save(saved_residuals residuals = saved_residuals::per_rank) {
+    with([&](auto& t) { folder.save(t.opt.context(), t.opt, t.weights, residuals); });
+  }
+  void save_at(std::int64_t step) {
+    train(step);
+    save();
+  }
+  std::optional<loaded_checkpoint> load(std::int64_t last = checkpoint_directory::any_step) {
+    return with([&](auto& t) { return folder.load(t.opt.context(), t.opt, t.weights, last); });
+  }
+  //! Returns the step that was loaded, or -1.
+  std::int64_t resume() {
+    auto const loaded = load();
+    CHECK((!loaded || loaded->lost.empty()));
+    return loaded ? loaded->set.step : -1;
+  }
+  //! Returns the bytes of the optimizer's state and of the weights.
+  std::string bits() {
+    return with([](auto& t) {
+      auto const weights = t.read();
+      return t.saved().append(reinterpret_cast<char const*>(weights.data()), 4 * weights.size());
+    });
+  }
+  //! Continues the flat job of `last`, or joins it if that is null.
+  void take_over(member* last) {
+    auto& next = flat_.value();
+    if (last != nullptr) next.set_weights(last->flat_.value().read());
+    regroup(next.opt.context(), comm_.value(), &next.opt,
+            last != nullptr ? &last->flat_.value().opt : nullptr, next.weights);
+  }
+
+  int rank;
+  fuse life;
+  checkpoint_directory folder;
+
+ private:
+  std::optional<mortal_communicator> comm_;
+  std::optional<hierarchy<mortal_communicator>> nodes_;
+  std::optional<delays::trainer<thread_backend, mortal_communicator>> flat_;
+  std::optional<delays::trainer<thread_backend, hierarchy<mortal_communicator>>> nested_;
+};
+
+//! Each site's folder is named by a letter.
+struct disks {
+  temporary_folder root;
+
+  fs::path operator[](char site) const { return root.path / std::string(1, site); }
+  //! Runs a job that has a rank for each letter of `sites`.
+  void run(std::string_view sites, int width, std::function<void(member&)> const& f) const {
+    mortal_job job(static_cast<int>(sites.size()), std::max(width, 1));
+    thread_backend::ranks(job.size(), [&](thread_communicator& threads) {
+      member m(job, threads.rank(), width, (*this)[sites[at(threads.rank())]]);
+      f(m);
+      threads.barrier({}).wait({});
+    });
+  }
+  //! Returns the contents of a folder's files by their names.
+  [[nodiscard]] std::map<std::string, std::string> files(char site) const {
+    std::map<std::string, std::string> result;
+    for (auto const& entry : fs::directory_iterator((*this)[site])) {
+      if (entry.is_directory()) continue;
+      std::ifstream in(entry.path(), std::ios::binary);
+      result[entry.path().filename()].assign(std::istreambuf_iterator<char>(in), {});
+    }
+    return result;
+  }
+  [[nodiscard]] std::vector<std::int64_t> steps(char site, char const* subfolder = "") const {
+    std::vector<std::int64_t> result;
+    for (auto const& set : checkpoint_directory((*this)[site] / subfolder).sets())
+      result.push_back(set.step);
+    return result;
+  }
+  [[nodiscard]] fs::path newest(char site, int rank) const {
+    checkpoint_directory const folder((*this)[site]);
+    return folder.path(folder.sets().back(), rank);
+  }
+};
+using step_list = std::vector<std::int64_t>;
+
+struct shape {
+  std::string_view sites;
+  int width;
+};
+
+TEST_CASE("every site keeps all files, and restarts alone with every moment") {
+  for (auto const s : {shape{"aabb", 2}, shape{"abb", 0}, shape{"aabbaa", 2}, shape{"abca", 2},
+                       shape{"aa", 0}, shape{"ab", 2}}) {
+    CAPTURE(s.sites);
+    disks const d;
+    std::vector<std::string> want(s.sites.size());
+    regroups::moments saved(700), restarted(700);
+    d.run(s.sites, s.width, [&](member& m) {
+      CHECK(m.resume() == -1);
+      m.save_at(1);
+      m.train(2);
+      m.save(saved_residuals::mean);
+      m.save_at(3);
+      m.with([&](auto& t) { saved.add(t.opt); });
+      m.train(5);
+      want[at(m.rank)] = m.bits();
+    });
+    CHECK(d.steps('a') == step_list{2, 3});
+    CHECK(d.files('a').size() == 2 * s.sites.size());
+    for (auto const site : s.sites) CHECK((d.files(site) == d.files('a')));
+
+    d.run(s.sites, s.width, [&](member& m) {
+      CHECK(m.resume() == 3);
+      m.train(5);
+      CHECK((m.bits() == want[at(m.rank)]));
+    });
+    d.run(std::string(at(std::max(s.width, 1)), s.sites.back()), s.width, [&](member& m) {
+      CHECK(m.resume() == 3);
+      m.with([&](auto& t) { restarted.add(t.opt); });
+      m.save_at(4);
+    });
+    CHECK(restarted.restarted_since(saved) == 0);
+    CHECK(d.steps(s.sites.back()) == step_list{3, 4});
+    CHECK(d.files(s.sites.back()).size() == s.sites.size() + at(std::max(s.width, 1)));
+  }
+}
+
+TEST_CASE("sites resume together from the latest step that any of them has") {
+  disks const d;
+  d.run("aabb", 2, [](member& m) { m.save_at(2); });
+  d.run("bb", 2, [](member& m) {
+    CHECK(m.resume() == 2);
+    m.save_at(5);
+  });
+  warning_log const log;
+  std::vector<std::string> want(6);
+  d.run("bbbbbb", 2, [&](member& m) {
+    CHECK(m.resume() == 5);
+    want[at(m.rank)] = m.bits();
+  });
+
+  SUBCASE("one site has an older set, and one has none") {
+    d.run("ccaabb", 2, [&](member& m) {
+      CHECK(m.resume() == 5);
+      CHECK((m.bits() == want[at(m.rank)]));
+    });
+    CHECK((d.files('a') == d.files('b')));
+    CHECK(d.steps('c') == step_list{5});
+    CHECK(warning_log::count() == 0);
+  }
+  SUBCASE("one site has a later run at an earlier step") {
+    for (int const step : {3, 4}) {
+      d.run("a", 0, [&](member& m) {
+        m.resume();
+        m.save_at(step);
+      });
+    }
+    d.run("aab", 0, [](member& m) {
+      auto const loaded = m.load().value();
+      CHECK(loaded.set.step == 5);
+      CHECK(loaded.passed_over.find("later run at step 4") != std::string::npos);
+    });
+    CHECK(warning_log::count("superseded") == 1);
+    CHECK(d.steps('a', "superseded") == step_list{4});
+    d.run("a", 0, [](member& m) { CHECK(m.resume() == 5); });
+  }
+  SUBCASE("a rollback deletes later sets at every site") {
+    d.run("abc", 0, [](member& m) { CHECK(m.load(4).value().set.step == 2); });
+    for (auto const site : {'a', 'b', 'c'}) CHECK(d.files(site).size() == 4);
+  }
+  SUBCASE("a corrupt set is passed over, and its copies do not stay") {
+    fs::resize_file(d.newest('b', 1), 100);
+    d.run("ab", 0, [](member& m) {
+      auto const loaded = m.load().value();
+      CHECK(loaded.set.step == 2);
+      CHECK(!loaded.passed_over.empty());
+    });
+    CHECK(d.files('a').size() == 4);
+    CHECK(d.steps('b') == step_list{2, 5});
+  }
+  SUBCASE("a missing file comes from another site") {
+    fs::remove(d.newest('a', 3));
+    d.run("ab", 0, [](member& m) { CHECK(m.load(2).value().set.step == 2); });
+    CHECK((d.files('a') == d.files('b')));
+  }
+}
+
+TEST_CASE("a rank that dies in any collective of a save costs no site its checkpoint") {
+  bool died = true;
+  for (int collectives = 0; died; ++collectives) {
+    CAPTURE(collectives);
+    disks const d;
+    d.run("aab", 0, [&](member& m) {
+      m.save_at(1);
+      m.train(2);
+      static_cast<void>(m.bits());  // This waits for the delayed step.
+      if (m.rank == 2) m.life.left = collectives;
+      static_cast<void>(message_of<peer_error>([&] { m.save(); }));
+      if (m.rank == 2) died = m.life.has_blown;
+    });
+    for (auto const site : {'a', 'b'}) CHECK(d.steps(site).at(0) == 1);
+    auto const latest = std::max(d.steps('a').back(), d.steps('b').back());
+    CHECK((died || latest == 2));
+    std::ofstream(d.newest('b', 0) += ".tmp") << "A killed process has left this.";
+    d.run("ab", 0, [&](member& m) {
+      CHECK(m.resume() == latest);
+      m.save_at(3);
+    });
+    CHECK(d.files('a').size() == 3 + 2);
+    CHECK((d.files('a') == d.files('b')));
+  }
+}
+
+TEST_CASE("if one site cannot write a file, all ranks throw and nothing is deleted") {
+  for (int const file : {0, 2}) {  // The first is a copy, and the second is the rank's own.
+    disks const d;
+    d.run("aab", 0, [&](member& m) {
+      m.save_at(1);
+      m.save_at(2);
+      fs::path obstacle;
+      if (m.rank == 2) {
+        auto set = m.folder.sets().back();
+        set.step = 3;
+        fs::create_directory(obstacle = m.folder.path(set, file) += ".tmp");
+      }
+      CHECK(raises<checkpoint_error>([&] { m.save_at(3); }, {"rank 2", "cannot write"}));
+      CHECK(m.folder.sets().at(0).step == 1);
+      CHECK(m.folder.sets().at(1).step == 2);
+      m.save_at(4);
+    });
+    CHECK(d.steps('b') == step_list{2, 4});
+    CHECK(d.files('b').size() == 6);
+  }
+}
+
+TEST_CASE("the files of a failed step are used only if no rank's file is missing") {
+  disks const d;
+  d.run("ab", 0, [](member& m) {
+    m.save_at(1);
+    m.train(4);
+    static_cast<void>(m.bits());
+    m.life.left = 0;
+    CHECK(raises<peer_error>([&] { m.save(); }, {}));
+    m.save();
+  });
+  warning_log const log;
+  d.run("a", 0, [](member& m) { CHECK(m.resume() == 1); });
+  CHECK(warning_log::count("files of step 4, from 1 of 2 ranks") == 1);
+  d.run("a", 0, [&](member& m) {
+    m.folder = checkpoint_directory(d['a']);
+    CHECK(m.load().value().lost == std::vector{1});
+  });
+  d.run("ab", 0, [](member& m) {
+    CHECK(m.resume() == 4);
+    m.save_at(5);
+    m.save_at(6);
+  });
+  for (auto const site : {'a', 'b'}) CHECK(fs::is_empty(d[site] / "interrupted"));
+}
+
+TEST_CASE("sites save after they have regrouped apart, and after a newcomer has joined") {
+  disks const d;
+  mortal_job first(1), second(1), again(3);
+  std::vector<checkpoint_set> apart(2);
+  d.run("abc", 0, [&](member& m) {
+    m.save_at(2);
+    m.train(3);
+    m.life.left = 0;
+    CHECK(raises<peer_error>([&] { m.train(6); }, {}));
+    std::optional<member> alone;
+    if (m.rank < 2) {
+      alone.emplace(m.rank == 0 ? first : second, 0, 0, d["ab"[m.rank]]).take_over(&m);
+      alone->save_at(6);
+      apart[at(m.rank)] = alone->folder.sets().back();
+    }
+    member next(again, m.rank, 0, d["abd"[m.rank]]);
+    next.take_over(m.rank == 0 ? &alone.value() : nullptr);
+    next.save_at(7);
+    next.save_at(8);
+  });
+  CHECK(apart[0] != apart[1]);
+  CHECK(d.steps('d') == step_list{7, 8});
+  for (auto const site : {'a', 'b'}) CHECK((d.files(site) == d.files('d')));
+}
+
+TEST_CASE("the choice of disks is checked") {
+  disks const d;
+  CHECK(
+      rejects([&] { checkpoint_directory(d['a'], 1, static_cast<checkpoint_disk>(2)); }, {"disk"}));
+  d.run("ab", 0, [&](member& m) {
+    auto const own = d["ab"[m.rank]];
+    if (m.rank == 1) m.folder = checkpoint_directory(own);
+    CHECK(rejects([&] { m.load(); }, {"only some ranks pass checkpoint_disk::per_site"}));
+    CHECK(rejects([&] { m.save_at(1); }, {"only some ranks pass checkpoint_disk::per_site"}));
+    m.folder = checkpoint_directory(own);
+    CHECK(raises<checkpoint_error>([&] { m.save(); }, {"or pass checkpoint_disk::per_site"}));
+  });
+  d.run("b", 0, [](member& m) { m.save_at(1); });
+  d.run("ab", 0, [](member& m) {
+    CHECK(raises<checkpoint_error>([&] { m.save_at(2); }, {"another training"}));
+  });
+}
+
+//! Returns the bytes of files that the ranks have received. Rank r's file has 100 r bytes, of which
+//! it claims `excess` more than there are.
+std::int64_t spread_files(disks const& d, std::string_view sites, std::size_t round_bytes,
+                          int excess = 0) {
+  std::atomic<std::int64_t> received = 0;
+  checkpoint_set const set{1, 1, 1, static_cast<int>(sites.size())};
+  thread_backend::ranks(set.ranks, [&](thread_communicator& threads) {
+    counting_communicator comm(threads);
+    int const rank = comm.rank();
+    auto net = detail::network_of_ranks({"test", rank, set.ranks}, host_context{}, comm);
+    net.round_bytes = round_bytes;
+    detail::site_folders const folders(net, d[sites[at(rank)]], 7);
+    {
+      std::ofstream out(folders.folder() / detail::checkpoint_file_name(set, rank));
+      for (int i = 0; i < 100 * rank; ++i) out.put(static_cast<char>(i + rank));
+    }
+    if (excess == 0) {
+      folders.complete(set, nullptr);
+    } else {
+      std::vector<detail::site_file> const files{{set, 100 + excess, 1, 1}};
+      CHECK(raises<checkpoint_error>([&] { static_cast<void>(folders.spread(files)); },
+                                     {"cannot read"}));
+    }
+    CHECK(comm.exchanges.bytes <= comm.exchanges.calls * static_cast<std::int64_t>(round_bytes));
+    received += comm.exchanges.bytes;
+  });
+  return received;
+}
+
+TEST_CASE("each file crosses to each other site once, in rounds") {
+  for (std::size_t const round_bytes : {15U, 104U, 5000U}) {
+    disks const d;
+    CHECK(spread_files(d, "abaca", round_bytes) == 2 * (1000 + 5 * detail::copy_hash_bytes));
+    CHECK(d.files('a').size() == 5);
+    for (auto const site : {'b', 'c'}) CHECK((d.files(site) == d.files('a')));
+  }
+  CHECK(spread_files({}, "aaa", 64) == 0);
+}
+
+TEST_CASE("a file that its sender cannot read to the end does not appear at other sites") {
+  disks const d;
+  spread_files(d, "ab", 64, 1);
+  CHECK(d.files('a').size() == 1);
+}
+
+}  // namespace
+}  // namespace scape::testing::sites

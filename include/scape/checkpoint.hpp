@@ -147,7 +147,7 @@ class checkpoint_directory {
   //! With checkpoint_disk::per_site, each site offers its newest set, and the one with the latest
   //! step is copied to the sites that lack it. Sets of later runs with earlier steps move to the
   //! subfolder "superseded". A set in "interrupted" is used only if the sites together have all its
-  //! ranks' files, or have no complete set. The call warns in both cases.
+  //! ranks' files, or have no complete set. The call warns of all that it passes over.
   template <detail::library_optimizer Optimizer, detail::weights_range Weights>
   std::optional<loaded_checkpoint> load(typename Optimizer::context_type const& ctx,
                                         Optimizer& optimizer, Weights&& weights,

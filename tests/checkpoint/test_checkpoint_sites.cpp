@@ -6,6 +6,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <bit>
 #include <cstddef>
 #include <cstdint>
 #include <filesystem>
@@ -13,6 +14,7 @@
 #include <functional>
 #include <iterator>
 #include <map>
+#include <memory>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -56,9 +58,11 @@ class member {
   member(mortal_job& job, int number, int width, fs::path const& path)
       : rank(number), folder(path, 1, checkpoint_disk::per_site) {
     if (width == 0) {
-      flat_.emplace(comm_.emplace(job.flat(rank, life)), model(job.size()), recommended());
+      comm_ = std::make_unique<mortal_communicator>(job.flat(rank, life));
+      flat_ = std::make_unique<flat_trainer>(*comm_, model(job.size()), recommended());
     } else {
-      nested_.emplace(nodes_.emplace(job.by_nodes(rank, life)), model(job.size()), recommended());
+      nodes_ = std::make_unique<nodes>(job.by_nodes(rank, life));
+      nested_ = std::make_unique<nested_trainer>(*nodes_, model(job.size()), recommended());
     }
   }
 
@@ -96,10 +100,10 @@ class member {
   }
   //! Continues the flat job of `last`, or joins it if that is null.
   void take_over(member* last) {
-    auto& next = flat_.value();
-    if (last != nullptr) next.set_weights(last->flat_.value().read());
-    regroup(next.opt.context(), comm_.value(), &next.opt,
-            last != nullptr ? &last->flat_.value().opt : nullptr, next.weights);
+    auto& next = *flat_;
+    if (last != nullptr) next.set_weights(last->flat_->read());
+    regroup(next.opt.context(), *comm_, &next.opt, last != nullptr ? &last->flat_->opt : nullptr,
+            next.weights);
   }
 
   int rank;
@@ -107,10 +111,14 @@ class member {
   checkpoint_directory folder;
 
  private:
-  std::optional<mortal_communicator> comm_;
-  std::optional<hierarchy<mortal_communicator>> nodes_;
-  std::optional<delays::trainer<thread_backend, mortal_communicator>> flat_;
-  std::optional<delays::trainer<thread_backend, hierarchy<mortal_communicator>>> nested_;
+  using nodes = hierarchy<mortal_communicator>;
+  using flat_trainer = delays::trainer<thread_backend, mortal_communicator>;
+  using nested_trainer = delays::trainer<thread_backend, nodes>;
+
+  std::unique_ptr<mortal_communicator> comm_;
+  std::unique_ptr<nodes> nodes_;
+  std::unique_ptr<flat_trainer> flat_;
+  std::unique_ptr<nested_trainer> nested_;
 };
 
 //! Each site's folder is named by a letter.
@@ -242,6 +250,7 @@ TEST_CASE("sites resume together from the latest step that any of them has") {
       CHECK(loaded.set.step == 2);
       CHECK(!loaded.passed_over.empty());
     });
+    CHECK(warning_log::count("resumes from step 2") == 1);
     CHECK(d.files('a').size() == 4);
     CHECK(d.steps('b') == step_list{2, 5});
   }
@@ -253,11 +262,14 @@ TEST_CASE("sites resume together from the latest step that any of them has") {
 }
 
 TEST_CASE("a rank that dies in any collective of a save costs no site its checkpoint") {
+  shape s{"aab", 0};
+  SUBCASE("in a flat job") {}
+  SUBCASE("in a hierarchy") { s = {"aabb", 2}; }
   bool died = true;
   for (int collectives = 0; died; ++collectives) {
     CAPTURE(collectives);
     disks const d;
-    d.run("aab", 0, [&](member& m) {
+    d.run(s.sites, s.width, [&](member& m) {
       m.save_at(1);
       m.train(2);
       static_cast<void>(m.bits());  // This waits for the delayed step.
@@ -273,7 +285,7 @@ TEST_CASE("a rank that dies in any collective of a save costs no site its checkp
       CHECK(m.resume() == latest);
       m.save_at(3);
     });
-    CHECK(d.files('a').size() == 3 + 2);
+    CHECK(d.files('a').size() == s.sites.size() + 2);
     CHECK((d.files('a') == d.files('b')));
   }
 }
@@ -352,8 +364,8 @@ TEST_CASE("sites save after they have regrouped apart, and after a newcomer has 
 
 TEST_CASE("the choice of disks is checked") {
   disks const d;
-  CHECK(
-      rejects([&] { checkpoint_directory(d['a'], 1, static_cast<checkpoint_disk>(2)); }, {"disk"}));
+  auto const neither = std::bit_cast<checkpoint_disk>(2);
+  CHECK(rejects([&] { checkpoint_directory(d['a'], 1, neither); }, {"disk"}));
   d.run("ab", 0, [&](member& m) {
     auto const own = d["ab"[m.rank]];
     if (m.rank == 1) m.folder = checkpoint_directory(own);

@@ -87,9 +87,6 @@ class site_choice {
     for (int rank = 0; rank < fetched_.ranks; ++rank) there.sets[fetched_].insert(rank);
     auto const note = [&](std::string const& text) {
       result.passed_over += (result.passed_over.empty() ? "" : "; ") + text;
-      if (sites_->who().rank != 0) return;
-      warn(sites_->who(),
-           "training resumes from step " + std::to_string(result.set.step) + ", although " + text);
     };
     if (skipped_.set.step > result.set.step) {
       note("'interrupted' has files of step " + std::to_string(skipped_.set.step) + ", from " +
@@ -105,6 +102,9 @@ class site_choice {
         if (result.set < set) set_aside(set);
       }
     }
+    if (sites_->who().rank != 0 || result.passed_over.empty()) return;
+    warn(sites_->who(), "training resumes from step " + std::to_string(result.set.step) +
+                            ", and passes over other files: " + result.passed_over);
   }
 
  private:

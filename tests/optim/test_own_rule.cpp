@@ -22,6 +22,17 @@ namespace own_rule_page {
 using own_rule_page::momentum_sgd;
 static_assert(scape::update_rule<momentum_sgd>);
 
+//! This rule deduces the types of its parameters, so no caller may pass it a braced list.
+struct generic_adamw : scape::adamw {
+  static void update(auto const& c, auto const& group, auto u, auto tau, auto& m, auto& v,
+                     auto& w) noexcept {
+    scape::adamw::update(c, group, u, tau, m, v, w);
+  }
+  static float score(auto const& c, auto m, auto e, auto age) noexcept {
+    return scape::adamw::score(c, m, e, age);
+  }
+};
+
 using namespace scape::testing;
 
 }  // namespace
@@ -48,5 +59,18 @@ TEST_CASE("an optimizer with a rule made from scratch follows it") {
     for (std::size_t j = 0; j < n; ++j) {
       CHECK(double{dense.weights[j]} == doctest::Approx(w[j]).epsilon(1e-5));
     }
+  });
+}
+
+TEST_CASE("a rule with auto parameters gives the weights of the rule that it forwards to") {
+  constexpr int n = 100;
+  thread_backend::ranks(1, [](scape::thread_communicator& comm) {
+    optimizer_rig<thread_backend, generic_adamw> generic(comm, {n, 1}, exact_options(0.25));
+    optimizer_rig<thread_backend, scape::adamw> plain(comm, {n, 1}, exact_options(0.25));
+    for (int t = 0; t < 5; ++t) {
+      generic.step(normal_gradient(1, 0, t, n), {.lr = 0.1F, .weight_decay = 0.1F});
+      plain.step(normal_gradient(1, 0, t, n), {.lr = 0.1F, .weight_decay = 0.1F});
+    }
+    CHECK(generic.weights == plain.weights);
   });
 }

@@ -37,8 +37,8 @@ struct probe_decoupled_decay {
 
   [[nodiscard]] SCAPE_HOST_DEVICE coordinate updated(float w, float tau, float decay) const {
     coordinate x{0.125F, 0.25F, w};
-    Rule::update(state->scalars, {rate, decay}, 0.25F * (1 - state->scalars.beta1), tau, x.m, x.v,
-                 x.w);
+    group_arguments const group{rate, decay};  // A generic rule cannot deduce a braced list.
+    Rule::update(state->scalars, group, 0.25F * (1 - state->scalars.beta1), tau, x.m, x.v, x.w);
     return x;
   }
   [[nodiscard]] SCAPE_HOST_DEVICE bool is_decoupled(float w, float tau) const {

@@ -41,6 +41,8 @@
 #include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/comm/handle.hpp>
 #include <scape/detail/comm/mpi/engine.hpp>
+#include <scape/detail/comm/mpi/recovery.hpp>
+#include <scape/detail/comm/mpi/remains.hpp>
 #include <scape/error.hpp>
 
 namespace scape {
@@ -52,7 +54,10 @@ namespace scape {
 //!
 //! A failure no longer counts once this process has recovered: it has run a collective, such as
 //! regroup(), on another communicator, and destroyed that one in order. If that communicator lacked
-//! some processes, MPI_Finalize gets its timeout plus 5 s before this process exits with code 1.
+//! some processes, MPI_Finalize may hang. It then runs at the program's exit, and gets the
+//! communicator's timeout plus 5 s. Without glibc it runs at once, and a timeout exits with code 1.
+//!
+//! In a job of several processes, it catches an unhandled SIGPIPE, which a killed peer can cause.
 class mpi_environment {
  public:
   //! Throws argument_error if MPI is initialised already or does not provide `thread_level`, one of
@@ -63,6 +68,7 @@ class mpi_environment {
     int provided = MPI_THREAD_SINGLE;
     detail::check_mpi(MPI_Init_thread(&argc, &argv, thread_level, &provided), who,
                       "MPI_Init_thread");
+    pipe_guard_.start();
     if (provided >= thread_level) return;
     MPI_Finalize();
     who.fail("this MPI provides " + std::string(detail::mpi_thread_name(provided)) + ", but " +
@@ -84,6 +90,7 @@ class mpi_environment {
 
  private:
   int exceptions_ = std::uncaught_exceptions();
+  detail::mpi_pipe_guard pipe_guard_;
 };
 
 //! A started operation of an MPI communicator.

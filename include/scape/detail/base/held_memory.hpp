@@ -42,18 +42,18 @@ inline std::atomic<memory_holder*> mpi_memory_holder = nullptr;
 class guarded_memory {
  public:
   SCAPE_NOINLINE explicit guarded_memory(std::span<std::byte> bytes = {}) noexcept : bytes_(bytes) {
-    std::lock_guard const lock(mutex_);
-    next_ = std::exchange(first_, this);
+    std::lock_guard const lock(list_mutex);
+    next_ = std::exchange(list_head, this);
     if (next_ != nullptr) next_->link_ = &next_;
   }
   guarded_memory(guarded_memory&& other) noexcept : guarded_memory() { *this = std::move(other); }
   SCAPE_NOINLINE guarded_memory& operator=(guarded_memory&& other) noexcept {
-    std::lock_guard const lock(mutex_);
+    std::lock_guard const lock(list_mutex);
     bytes_ = std::exchange(other.bytes_, {});
     return *this;
   }
   SCAPE_NOINLINE ~guarded_memory() {
-    std::lock_guard const lock(mutex_);
+    std::lock_guard const lock(list_mutex);
     *link_ = next_;
     if (next_ != nullptr) next_->link_ = link_;
   }
@@ -61,8 +61,8 @@ class guarded_memory {
   //! Returns whether all of `part` lies in one registered block.
   [[nodiscard]] static bool contains(std::span<std::byte const> part) noexcept {
     std::less_equal<> const ordered;
-    std::lock_guard const lock(mutex_);
-    for (auto const* each = first_; each != nullptr; each = each->next_) {
+    std::lock_guard const lock(list_mutex);
+    for (auto const* each = list_head; each != nullptr; each = each->next_) {
       auto const block = each->bytes_;
       if (ordered(block.data(), part.data()) &&
           ordered(part.data() + part.size(), block.data() + block.size()))
@@ -73,12 +73,12 @@ class guarded_memory {
 
  private:
   // The objects form an intrusive list, so that registering allocates nothing.
-  static inline std::mutex mutex_;
-  static inline guarded_memory* first_ = nullptr;
+  static inline std::mutex list_mutex;
+  static inline guarded_memory* list_head = nullptr;
 
   std::span<std::byte> bytes_;
   guarded_memory* next_ = nullptr;
-  guarded_memory** link_ = &first_;  // This is the pointer that points to this object.
+  guarded_memory** link_ = &list_head;  // This is the pointer that points to this object.
 };
 
 }  // namespace scape::detail

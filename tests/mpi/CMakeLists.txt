@@ -55,6 +55,24 @@ foreach(mode lifetime funneled killed throws)
   scape_add_to_subset(mpich mpi_process.${mode} mpi_process)
 endforeach()
 
+# These jobs go on after failures. Only Open MPI's launcher lets them survive a killed process.
+if(CMAKE_SYSTEM_NAME STREQUAL Linux)
+  add_executable(mpi_recovery recovery.cpp)
+  target_link_libraries(mpi_recovery PRIVATE scape_core_test scape::mpi)
+  add_dependencies(mpi_tests mpi_recovery)
+  set(modes regroups unrecovered stuck)
+  if(launcher MATCHES "OpenRTE")
+    list(APPEND modes killed)
+  endif()
+  foreach(mode IN LISTS modes)
+    add_test(NAME mpi_recovery.${mode}
+             COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/recovery.sh $<TARGET_FILE:mpi_recovery> ${mode}
+                     ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} ${mpi_flags})
+    set_tests_properties(mpi_recovery.${mode} PROPERTIES
+      LABELS mpi TIMEOUT 180 ENVIRONMENT "${mpi_environment}")
+  endforeach()
+endif()
+
 # A training whose ranks are killed; SCAPE_KILLS: how often.
 set(SCAPE_KILLS 3 CACHE STRING "Trainings over MPI in which a rank is killed")
 add_executable(mpi_training training.cpp)

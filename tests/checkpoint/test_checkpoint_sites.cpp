@@ -98,6 +98,13 @@ class member {
       return t.saved().append(reinterpret_cast<char const*>(weights.data()), 4 * weights.size());
     });
   }
+  //! Collective. Lets this rank die after so many more collectives, or never for -1. All ranks
+  //! first end their work, so that none fails in an earlier call.
+  void die_after(int collectives) {
+    with([](auto& t) { t.opt.synchronize(); });
+    barrier();
+    life.left = collectives;
+  }
   //! Continues the flat job of `last`, or joins it if that is null.
   void take_over(member* last) {
     auto& next = *flat_;
@@ -109,6 +116,7 @@ class member {
   int rank;
   fuse life;
   checkpoint_directory folder;
+  std::function<void()> barrier;
 
  private:
   using nodes = hierarchy<mortal_communicator>;
@@ -131,8 +139,9 @@ struct disks {
     mortal_job job(static_cast<int>(sites.size()), std::max(width, 1));
     thread_backend::ranks(job.size(), [&](thread_communicator& threads) {
       member m(job, threads.rank(), width, (*this)[sites[at(threads.rank())]]);
+      m.barrier = [&] { threads.barrier({}).wait({}); };
       f(m);
-      threads.barrier({}).wait({});
+      m.barrier();
     });
   }
   //! Returns the contents of a folder's files by their names.
@@ -272,8 +281,7 @@ TEST_CASE("a rank that dies in any collective of a save costs no site its checkp
     d.run(s.sites, s.width, [&](member& m) {
       m.save_at(1);
       m.train(2);
-      static_cast<void>(m.bits());  // This waits for the delayed step.
-      if (m.rank == 2) m.life.left = collectives;
+      m.die_after(m.rank == 2 ? collectives : -1);
       static_cast<void>(message_of<peer_error>([&] { m.save(); }));
       if (m.rank == 2) died = m.life.has_blown;
     });
@@ -317,8 +325,7 @@ TEST_CASE("the files of a failed step are used only if no rank's file is missing
   d.run("ab", 0, [](member& m) {
     m.save_at(1);
     m.train(4);
-    static_cast<void>(m.bits());
-    m.life.left = 0;
+    m.die_after(0);
     CHECK(raises<peer_error>([&] { m.save(); }, {}));
     m.save();
   });
@@ -344,7 +351,7 @@ TEST_CASE("sites save after they have regrouped apart, and after a newcomer has 
   d.run("abc", 0, [&](member& m) {
     m.save_at(2);
     m.train(3);
-    m.life.left = 0;
+    m.die_after(0);
     CHECK(raises<peer_error>([&] { m.train(6); }, {}));
     std::optional<member> alone;
     if (m.rank < 2) {

@@ -18,6 +18,7 @@ install(FILES ${PROJECT_BINARY_DIR}/scapeConfig.cmake
               ${CMAKE_CURRENT_LIST_DIR}/ScapeC.cmake
               ${CMAKE_CURRENT_LIST_DIR}/ScapeCuda.cmake
               ${CMAKE_CURRENT_LIST_DIR}/FindNCCL.cmake
+              ${CMAKE_CURRENT_LIST_DIR}/ScapeGloo.cmake
               ${CMAKE_CURRENT_LIST_DIR}/ScapeMpi.cmake
         DESTINATION ${package_dir})
 install(DIRECTORY ${PROJECT_SOURCE_DIR}/include/scape
@@ -26,6 +27,8 @@ install(DIRECTORY ${PROJECT_SOURCE_DIR}/include/scape
 install(FILES ${PROJECT_SOURCE_DIR}/LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR})
 install(DIRECTORY ${PROJECT_SOURCE_DIR}/examples/c_interface DESTINATION ${CMAKE_INSTALL_DOCDIR}
         FILES_MATCHING PATTERN "*.c" PATTERN "*.h")
+install(DIRECTORY ${PROJECT_SOURCE_DIR}/examples/two_sites DESTINATION ${CMAKE_INSTALL_DOCDIR}
+        PATTERN CMakeLists.txt EXCLUDE)
 
 # The pkg-config file finds the headers relative to itself, so the installation can be moved.
 function(scape_write_pkg_config)
@@ -42,7 +45,7 @@ endfunction()
 scape_write_pkg_config()
 install(FILES ${PROJECT_BINARY_DIR}/scape.pc DESTINATION ${CMAKE_INSTALL_DATADIR}/pkgconfig)
 
-foreach(module ScapeC ScapeCuda FindNCCL ScapeMpi)
+foreach(module ScapeC ScapeCuda FindNCCL ScapeGloo ScapeMpi)
   configure_file(${CMAKE_CURRENT_LIST_DIR}/${module}.cmake ${PROJECT_BINARY_DIR} COPYONLY)
 endforeach()
 export(EXPORT scapeTargets NAMESPACE scape:: FILE ${PROJECT_BINARY_DIR}/scapeTargets.cmake)

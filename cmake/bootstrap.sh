@@ -3,7 +3,7 @@
 #
 #   sh cmake/bootstrap.sh demo    train with dense and sparse AdamW, write scape-demo/report.html
 #   sh cmake/bootstrap.sh demo --all   twice the steps, AdamS too, and builds the whole example train_gpt
-#   sh cmake/bootstrap.sh test    build and run the host tests, with MPI where it is installed
+#   sh cmake/bootstrap.sh test    build and run the host tests, with MPI and Gloo where installed
 #   sh cmake/bootstrap.sh test-all     the same with the long ones, and with torch those of the package
 #   sh cmake/bootstrap.sh gpu-test     run the CUDA, NCCL and PyTorch tests, write scape-gpu/gpu-test.txt
 #   sh cmake/bootstrap.sh gpu-bench    run their benchmarks, write scape-gpu/gpu-bench.txt
@@ -56,6 +56,14 @@ install_packages() {
   }
 }
 
+# Prints ON if Gloo is installed, or if Gloo_ROOT names an installation.
+has_gloo() {
+  for prefix in ${Gloo_ROOT:+"$Gloo_ROOT"} /usr /usr/local; do
+    if [ -f "$prefix/include/gloo/context.h" ]; then echo ON && return; fi
+  done
+  echo OFF
+}
+
 # configure <folder> <cmake argument>...
 configure() {
   folder=$1
@@ -98,7 +106,7 @@ run_tests() {
   if command -v mpicxx >/dev/null; then mpi=ON; fi
   # shellcheck disable=SC2086
   configure "$source/build/test" -DSCAPE_BUILD_BENCH=OFF -DSCAPE_MPI=$mpi \
-    -DSCAPE_TEST_ALL="$1" -DSCAPE_MERGE_TESTS=ON -DCMAKE_CXX_FLAGS_RELEASE=-Og \
+    "-DSCAPE_GLOO=$(has_gloo)" -DSCAPE_TEST_ALL="$1" -DSCAPE_MERGE_TESTS=ON -DCMAKE_CXX_FLAGS_RELEASE=-Og \
     ${SCAPE_CMAKE_OPTIONS:-}
   build "$source/build/test"
   [ "${SCAPE_BUILD_ONLY:-0}" != 1 ] || return 0

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 # shellcheck shell=sh
 # The commands gpu-test and gpu-bench. bootstrap.sh reads this file and provides say, fail,
-# install_packages, configure, build and the variables below. See docs/testing.md.
+# install_packages, has_gloo, configure, build and the variables below. See docs/testing.md.
 : "${source:?}" "${jobs:?}" "${build_tools:?}" "${example_libraries:?}"
 gpu_build=$source/build/gpu
 gpu_tools=$source/build/gpu-tools
@@ -123,7 +123,7 @@ configure_programs() {
     -DSCAPE_REQUIRE_DEPENDENCIES=ON "-DCUDAToolkit_ROOT=$toolkit" \
     "-DCMAKE_CUDA_ARCHITECTURES=$architectures" -DCMAKE_CUDA_RUNTIME_LIBRARY=Shared \
     -DCMAKE_EXE_LINKER_FLAGS=-Wl,--enable-new-dtags "-DCMAKE_CUDA_FLAGS_RELEASE=$level" \
-    "-DCMAKE_CXX_FLAGS_RELEASE=$level" ${SCAPE_CMAKE_OPTIONS:-}
+    "-DCMAKE_CXX_FLAGS_RELEASE=$level" "-DSCAPE_GLOO=$(has_gloo)" ${SCAPE_CMAKE_OPTIONS:-}
 }
 
 summarize_cases() {

@@ -6,6 +6,7 @@ file(GLOB_RECURSE headers RELATIVE ${PROJECT_SOURCE_DIR}/include CONFIGURE_DEPEN
 list(FILTER headers EXCLUDE REGEX "^scape/(compat/)?detail/")
 list(REMOVE_ITEM headers scape/context/cuda.hpp scape/comm/nccl.hpp scape/comm/mpi.hpp
      scape/hierarchy/nccl.hpp scape/hierarchy/mpi.hpp scape/compat/nccl.hpp
+     scape/comm/gloo.hpp scape/hierarchy/gloo.hpp scape/comm/host_staged.hpp scape/hierarchy/host_staged.hpp
      scape/optim/rotated_adam.hpp)  # needs Eigen; test_rotated_adam.cpp includes it first
 
 # Core mode refuses compat/, and the headers that only forward to it.

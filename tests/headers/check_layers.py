@@ -19,7 +19,7 @@ LAYERS = {
     "detail/*/runtime detail/cuda/fault_flags detail/cuda/float16 detail/cuda/launch "
     "detail/cuda/failure_flag detail/cuda/mapped_memory detail/cuda/nvtx detail/cuda/seal "
     "synchronize",
-    "communicators": "comm/host_staged comm/mpi comm/nccl comm/self comm/threads "
+    "communicators": "comm/gloo comm/host_staged comm/mpi comm/nccl comm/self comm/threads "
     "comm/typed_operations detail/comm/* gather agreement network_cost hierarchy hierarchy/*",
     "masks": "detail/mask/*",
     "messages": "detail/message/*",

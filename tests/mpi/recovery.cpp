@@ -44,6 +44,7 @@ std::atomic<int> sends_until_kill = 0;
 }  // namespace
 
 //! Replaces the library's function through MPI's profiling interface.
+// NOLINTNEXTLINE(readability-identifier-naming): MPI's name
 int MPI_Isend(void const* buf, int count, MPI_Datatype datatype, int dest, int tag, MPI_Comm comm,
               MPI_Request* request) {
   if (sends_until_kill > 0 && sends_until_kill.fetch_sub(1) == 1) std::raise(SIGKILL);

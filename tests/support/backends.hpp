@@ -10,6 +10,10 @@
 #include "mpi_backend.hpp"
 #define COMMUNICATORS mpi_backend
 #define ALL_COMMUNICATORS COMMUNICATORS
+#elif defined(SCAPE_TEST_GLOO)
+#include "gloo_backend.hpp"
+#define COMMUNICATORS gloo_backend
+#define ALL_COMMUNICATORS COMMUNICATORS
 #elif defined(SCAPE_TEST_NCCL)
 #include "nccl_backend.cuh"
 #define COMMUNICATORS nccl_backend

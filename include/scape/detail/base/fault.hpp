@@ -54,8 +54,8 @@ struct fault {
 }
 
 //! What a step tells the host without a wait, so that the host can warn of it.
-enum class notice_kind : std::uint8_t { skipped_steps, other_rates, other_weights };
-inline constexpr int notice_kinds = 3;
+enum class notice_kind : std::uint8_t { skipped_steps, other_rates, other_weights, other_shares };
+inline constexpr int notice_kinds = 4;
 
 //! Reports a fault, and the operation in which it occurred, from a kernel to the host. It lives in
 //! memory that both can access.

@@ -1,0 +1,253 @@
+// SPDX-License-Identifier: Apache-2.0
+#pragma once
+
+//! @file
+//! Gives a Gloo communicator as many connections as its links need.
+//!
+//! Stock Linux limits a connection to about 3 MB per round trip. So ranks with distant peers time
+//! exchanges on 1, 3, 9 and more connections per peer, for as long as that raises the rate. If it
+//! falls, they have overrun the link, and a number in between gets a trial too. More than the link
+//! needs would cost CPU time, since TCP hands a slow connection's data to the network in small
+//! segments. The same messages warm up the connections' congestion control.
+
+#include <algorithm>
+#include <chrono>
+#include <cmath>
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <mutex>
+#include <span>
+#include <utility>
+#include <vector>
+
+#include <scape/context/host.hpp>
+#include <scape/detail/base/hash_word.hpp>
+#include <scape/detail/comm/gloo/engine.hpp>
+#include <scape/detail/comm/gloo/options.hpp>
+
+namespace scape::detail {
+
+//! Collective. Returns every rank's value.
+template <class T>
+[[nodiscard]] std::vector<T> gather_over(gloo_engine& engine, T const& own) {
+  std::vector<T> all(at(engine.size()));
+  std::vector<std::int64_t> const counts(all.size(), sizeof(T));
+  auto const recv = std::as_writable_bytes(std::span(all));
+  engine.wait(engine.all_gather(std::as_bytes(std::span(&own, 1)), recv, counts), {});
+  return all;
+}
+
+//! Collective over `parent`. Connects its ranks `members`, among which this rank is number
+//! who.rank, by counts[i] connections to member i.
+[[nodiscard]] inline std::unique_ptr<gloo_engine> connect_through(
+    caller who, gloo_engine& parent, std::span<int const> members, std::vector<int> counts,
+    std::chrono::milliseconds deadline) {
+  auto const swap_addresses = [&](std::vector<std::byte> const& out, gloo_engine::counts bytes) {
+    // The parent's blocks are in the order of its own ranks.
+    std::vector<std::int64_t> by_rank(at(parent.size()));
+    for (std::size_t i = 0; i < members.size(); ++i) by_rank[at(members[i])] = bytes[i];
+    auto const copy = [&](auto const& from, auto& to, bool to_parent) {
+      for (int i = 0; i < std::ssize(members); ++i) {
+        auto const here = block_begin(bytes, i), there = block_begin(by_rank, members[at(i)]);
+        copy_bytes(to.data() + (to_parent ? there : here), from.data() + (to_parent ? here : there),
+                   bytes[at(i)]);
+      }
+    };
+    std::vector<std::byte> sent(out.size()), received(out.size());
+    copy(out, sent, /*to_parent=*/true);
+    parent.wait(parent.exchange(sent, by_rank, received, by_rank), {});
+    copy(received, sent, /*to_parent=*/false);
+    return sent;
+  };
+  return std::make_unique<gloo_engine>(
+      who, gloo_mesh(who, parent.host(), std::move(counts), deadline, swap_addresses), deadline);
+}
+
+//! Its functions are collective, and decide alike on all ranks.
+class link_trial {
+ public:
+  //! `first` has one connection per peer. Returns it, or an engine with more connections.
+  [[nodiscard]] static std::unique_ptr<gloo_engine> run(caller who,
+                                                        std::unique_ptr<gloo_engine> first,
+                                                        gloo_options const& options) {
+    link_trial trial(who, std::move(first), options);
+    if (auto const count = options.connections > 0 ? options.connections : trial.planned())
+      return count == 1 ? std::move(trial.engine_) : trial.with_connections(count);
+    trial.measure();
+    return std::move(trial.engine_);
+  }
+
+ private:
+  using clock = std::chrono::steady_clock;
+
+  //! What a trial has found. A rank had at most `peers` distant ones.
+  struct plan {
+    int connections = 0, peers = 0;
+    double round_trip = 0;
+  };
+  //! This process's last trial, which spares a split or a regroup another.
+  struct memory {
+    std::mutex mutex;
+    plan last;
+  };
+  static memory& remembered() {
+    static memory one;
+    return one;
+  }
+
+  //! The bytes per rank in the first and in the largest exchange.
+  static constexpr double first_bytes = 1 << 16, most_bytes = 1 << 26;
+  static constexpr double full_round_trips =
+      6;  //!< So long an exchange has filled its connections.
+  static constexpr double quick_round_trips = 1.25;  //!< So short a one needs no more of them.
+  static constexpr int growth = 3;  //!< Each trial has so many times the last one's connections.
+  static constexpr double trial_round_trips = 2.5;  //!< It takes so long if the rate grows as much.
+  static constexpr double least_gain = 1.2;  //!< It must multiply the rate by this much to stay.
+  static constexpr double good_share = 0.7;  //!< It ends early at this share of the rate hoped for.
+
+  link_trial(caller who, std::unique_ptr<gloo_engine> first, gloo_options const& options)
+      : who_(who), deadline_(options.deadline), engine_(std::move(first)) {
+    std::vector<std::int64_t> own(at(who.size)), theirs(own);
+    for (int r = 0; r < who.size; ++r) own[at(r)] = engine_->round_trip(r).count();
+    std::vector<std::int64_t> const counts(own.size(), sizeof(own[0]));
+    engine_->wait(engine_->exchange(std::as_bytes(std::span(own)), counts,
+                                    std::as_writable_bytes(std::span(theirs)), counts),
+                  {});
+    struct survey {
+      plan links, known;
+      std::int64_t asked = 0;
+    } mine{.links = {}, .known = {}, .asked = options.connections};
+    for (int r = 0; r < who.size; ++r) {
+      auto const microseconds = std::max(own[at(r)], theirs[at(r)]);
+      if (r == who.rank || (microseconds < long_round_trip.count() && mine.asked == 0)) continue;
+      distant_.push_back(r);
+      mine.links.round_trip = std::max(mine.links.round_trip, 1e-6 * double(microseconds));
+    }
+    mine.links.peers = static_cast<int>(distant_.size());
+    {
+      std::lock_guard const lock(remembered().mutex);
+      mine.known = remembered().last;
+    }
+    for (int r = 0; auto const& each : gather_over(*engine_, mine)) {
+      expect_equal(who, concat({"connections of rank ", r++}), each.asked, mine.asked,
+                   "give all ranks the same value");
+      peers_ = std::max(peers_, each.links.peers);
+      round_trip_ = std::max(round_trip_, each.links.round_trip);
+      known_.push_back(each.known);
+    }
+  }
+
+  //! Returns the connections per distant peer, or 0 if only a trial can tell.
+  [[nodiscard]] int planned() const noexcept {
+    if (peers_ == 0 || most_per_peer() == 1) return 1;
+    for (auto const& p : known_) {
+      bool const is_alike = p.round_trip > round_trip_ / 2 && p.round_trip < round_trip_ * 2;
+      if (is_alike && (p.connections > 1 || peers_ >= p.peers))
+        return std::min((p.connections * p.peers + peers_ - 1) / peers_, most_per_peer());
+    }
+    return 0;
+  }
+  [[nodiscard]] int most_per_peer() const noexcept {
+    return std::max(most_connections / peers_, 1);
+  }
+  [[nodiscard]] std::unique_ptr<gloo_engine> with_connections(int count) const {
+    std::vector<int> all(at(who_.size)), counts(all.size(), 1);
+    std::ranges::generate(all, [rank = 0]() mutable { return rank++; });
+    for (int const r : distant_) counts[at(r)] = count;
+    return connect_through(who_, *engine_, all, std::move(counts), deadline_);
+  }
+
+  void measure() {
+    // The bytes are random, since a VPN may compress them.
+    noise_.resize(2 * static_cast<std::size_t>(most_bytes) / sizeof(noise_[0]));
+    for (std::size_t i = 0; i < noise_.size() / 2; ++i) noise_[i] = hash_word(i, 1);
+    int count = 1;
+    auto rate = warm_up();
+    // Keeps `more` connections if they are worth it, and returns the factor of their rate.
+    auto const try_with = [&](int more) {
+      auto wider = with_connections(more);
+      auto const gain = rate_of_new(*wider, rate * more / count) / rate;
+      if (gain >= least_gain) {
+        engine_ = std::move(wider);
+        count = more;
+        rate *= gain;
+      }
+      return gain;
+    };
+    while (count < most_per_peer() && rate * round_trip_ * quick_round_trips < most_bytes) {
+      auto const more = std::min(growth * count, most_per_peer());
+      auto const gain = try_with(more);
+      if (gain >= least_gain) continue;
+      auto const between = static_cast<int>(std::lround(std::sqrt(count * more)));
+      if (gain < 1 && count > 1 && between > count && between < more) try_with(between);
+      break;
+    }
+    std::lock_guard const lock(remembered().mutex);
+    remembered().last = {count, peers_, round_trip_};
+  }
+  //! Doubles the exchanges' size until the connections are full, and returns their rate.
+  double warm_up() {
+    auto const until = end_of_series();
+    for (auto bytes = first_bytes;; bytes *= 2) {
+      auto const last = time(*engine_, bytes, until);
+      if (last.is_late || last.seconds > full_round_trips * round_trip_ || bytes >= most_bytes)
+        return rate_of(bytes, last.seconds);
+    }
+  }
+  //! The first exchange on new connections goes to TCP's slow start, and one that stays well below
+  //! the `hoped` rate may have been disturbed.
+  double rate_of_new(gloo_engine& engine, double hoped) {
+    auto const bytes = std::min(trial_round_trips * round_trip_ * hoped, most_bytes);
+    auto const until = end_of_series();
+    double best = 0;
+    for (int attempt = 0; attempt < 4 && best < good_share * hoped; ++attempt) {
+      auto const last = time(engine, bytes, until);
+      best = std::max(best, rate_of(bytes, last.seconds));
+      if (last.is_late && attempt > 0) break;
+    }
+    return best;
+  }
+
+  struct timing {
+    double seconds = 0;
+    bool is_late = false;
+  };
+  //! Times an exchange of at most `bytes` per rank, and tells whether `until` has passed.
+  timing time(gloo_engine& engine, double bytes, clock::time_point until) {
+    std::vector<std::int64_t> counts(at(who_.size));
+    for (int const r : distant_) counts[at(r)] = static_cast<std::int64_t>(bytes / peers_);
+    auto const total = at(block_begin(counts, who_.size));
+    auto const all = std::as_writable_bytes(std::span(noise_));
+    static_cast<void>(gather_over(engine, char{}));  // The ranks start together.
+    auto const start = clock::now();
+    engine.wait(engine.exchange(all.first(total), counts, all.last(total), counts), {});
+    auto const now = clock::now();
+    timing worst;
+    for (auto const each : gather_over(
+             engine, timing{std::chrono::duration<double>(now - start).count(), now > until}))
+      worst = {std::max(worst.seconds, each.seconds), worst.is_late || each.is_late};
+    return worst;
+  }
+  //! Returns an exchange's bytes per second, apart from its latency.
+  [[nodiscard]] double rate_of(double bytes, double seconds) const noexcept {
+    return bytes / std::max(seconds - round_trip_ / 2, round_trip_ / 2);
+  }
+  //! A series of exchanges starts no further one after the returned time.
+  [[nodiscard]] clock::time_point end_of_series() const {
+    std::chrono::duration<double> const longest(std::max(4.0, 40 * round_trip_));
+    return clock::now() +
+           std::min(std::chrono::ceil<std::chrono::milliseconds>(longest), deadline_ / 8);
+  }
+
+  caller who_;
+  std::chrono::milliseconds deadline_;
+  std::unique_ptr<gloo_engine> engine_;
+  std::vector<int> distant_;
+  int peers_ = 0;          // The most distant peers of any rank.
+  double round_trip_ = 0;  // The longest one, in seconds.
+  std::vector<plan> known_;
+  std::vector<std::uint64_t> noise_;
+};
+
+}  // namespace scape::detail

@@ -9,6 +9,7 @@
 
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
+#include <scape/detail/comm/gather_values.hpp>
 
 namespace scape {
 
@@ -24,6 +25,18 @@ requires std::is_trivially_copyable_v<T>
                   counts)
       .wait(ctx);
   return all;
+}
+
+//! The same over a communicator of device buffers, for a host value. Include <scape/scape.cuh>. It
+//! synchronizes ctx.stream, uses the scratch memory or else allocates, and follows a delayed step
+//! in flight. nvcc 13.0 crashes on a struct without a tag, so put an ncclUniqueId in a named one.
+template <transportable T, communicator C>
+requires(!std::is_same_v<typename C::context_type, host_context>)
+    [[nodiscard]] std::vector<T> gather(typename C::context_type const& ctx, C& comm,
+                                        T const& own) {
+  static_assert(!std::is_same_v<T, bool>, "a vector of bool has no bytes to gather: take char");
+  return detail::gather_values({"gather", comm.rank(), comm.size()}, ctx, comm,
+                               std::vector<T>(1, own));
 }
 
 }  // namespace scape

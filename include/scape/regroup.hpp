@@ -50,7 +50,8 @@ void if_present([[maybe_unused]] Pointer optimizer, [[maybe_unused]] F const& f)
 
 //! Moves the weights and optimizer state from the old optimizers to new ones on another set of
 //! ranks. The call is collective over `comm`, which must connect, in any order, all ranks that give
-//! or receive state; it may be the new optimizer's communicator. The call blocks, also on CUDA, and
+//! or receive state; it may be the new optimizer's communicator, and has the type of a hierarchy's
+//! between_nodes(). The call blocks, also on CUDA, and
 //! cannot be captured in a graph.
 //!
 //! @param next     this rank's new optimizer, or nullptr if this rank leaves

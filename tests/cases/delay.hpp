@@ -181,7 +181,9 @@ std::pair<std::vector<float>, std::string> train_on_nodes(Job& job, Nodes& nodes
   constexpr int skipped = 1, held = 3;
   auto const l = buckets::model_layout(4);
   auto const order = buckets::backwards(l);
-  trainer<Backend, Nodes> r(nodes, l, {.max_norm = 30, .buckets = 3, .delay = 1, .damping = 2});
+  trainer<Backend, Nodes> r(
+      nodes, l,
+      {.max_norm = 30, .buckets = 3, .delay = 1, .damping = 2, .overlap_node_sums = overlaps});
   auto const& ctx = r.opt.context();
   auto const meet = [&] { (void)detail::gather_values("test", ctx, job, std::vector{0}); };
   for (int t = 0; t <= held + 1; ++t) {
@@ -218,6 +220,27 @@ TEST_CASE_TEMPLATE("a node reduce-scatters before the last gradient, beside the 
     CHECK(same_bits(got.first, want.first));
     CHECK(same_bits(got.second, want.second));
     CHECK(rejects([&] { hierarchy(within, between, {}, {}, counted_level(job)); }, {"for_norms"}));
+    CHECK(rejects([&] { train_on_nodes<Backend>(job, in_turn, true); },
+                  {"overlap_node_sums needs a hierarchy with for_norms"}));
+  });
+}
+
+TEST_CASE_TEMPLATE("by default, a node's ranks may differ in their gradients until the step's end",
+                   Backend, COMMUNICATORS) {
+  Backend::ranks(4, [](auto& job) {
+    auto nodes = split(job, 2);
+    auto const l = buckets::model_layout(4);
+    trainer<Backend, decltype(nodes)> r(nodes, l, {.buckets = 3, .delay = 1, .damping = 2});
+    auto const& ctx = r.opt.context();
+    for (int t = 0; t < 3; ++t) {
+      if (job.rank() != 1 || t == 0)
+        buckets::add_tensors(r.opt, ctx, r.gradient, buckets::backwards(l));
+      r.opt.wait_for_masks();
+      CHECK(gather(ctx, job, job.rank()) == std::vector{0, 1, 2, 3});
+      r.opt.finish_step(r.weights);
+    }
+    r.deliver();
+    r.opt.synchronize();
   });
 }
 

@@ -6,7 +6,7 @@ file(GLOB_RECURSE headers RELATIVE ${PROJECT_SOURCE_DIR}/include CONFIGURE_DEPEN
 list(FILTER headers EXCLUDE REGEX "^scape/(detail|compat)/")
 list(PREPEND headers scape/context/cuda.hpp)
 if(TARGET scape::nccl)
-  list(APPEND headers scape/comm/nccl.hpp scape/hierarchy/nccl.hpp)
+  list(APPEND headers scape/comm/nccl.hpp scape/hierarchy/nccl.hpp scape/hierarchy/host_staged.hpp)
 endif()
 list(TRANSFORM headers REPLACE "(.+)" "#include <\\1>\n")
 list(JOIN headers "" all)

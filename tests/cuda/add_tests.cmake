@@ -27,7 +27,7 @@ function(scape_add_device_test name program labels)
       ENVIRONMENT "CUDA_MODULE_LOADING=EAGER;GPULESS_DRIVER=12020")
   endif()
   # These sweeps start a new job for every collective at which a rank can fail.
-  if(name MATCHES "^nccl_(processes|sparse_regroup|sparse_seals)")
+  if(name MATCHES "^nccl_(processes|sites|sparse_regroup|sparse_seals)")
     set_tests_properties(${name} PROPERTIES TIMEOUT 3600)
   endif()
   if(name MATCHES "^nccl_sparse_")  # the longest tests start first

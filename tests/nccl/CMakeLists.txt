@@ -19,4 +19,18 @@ else()
   message(STATUS "scape: without MPI, the test of host staging over MPI is skipped")
 endif()
 
+if(SCAPE_GLOO)
+  target_sources(nccl_sites PRIVATE event_hook.cpp)
+  target_link_libraries(nccl_sites PRIVATE scape::gloo ${CMAKE_DL_LIBS})
+  target_compile_definitions(nccl_sites PRIVATE SCAPE_TEST_WITH_GLOO)
+  if(TARGET scape::mpi)
+    target_link_libraries(nccl_sites PRIVATE scape::mpi)
+    target_compile_definitions(nccl_sites PRIVATE SCAPE_TEST_WITH_MPI)
+    scape_add_mpi_test(nccl_sites.mpi 4 $<TARGET_FILE:nccl_sites> --no-skip
+                       "--test-case=two sites over MPI*")
+    set_tests_properties(nccl_sites.mpi PROPERTIES LABELS nccl SKIP_RETURN_CODE 77)
+    set_property(TEST nccl_sites.mpi APPEND PROPERTY ENVIRONMENT CUDA_MODULE_LOADING=EAGER)
+  endif()
+endif()
+
 add_subdirectory(examples)

@@ -84,9 +84,10 @@ TEST_CASE("a survey divides the all-reduce's time by the depth of the tree of al
   for (auto const& [machines, depth] :
        {std::pair(2, 1), std::pair(9, 4), std::pair(16, 4), std::pair(64, 6)}) {
     std::vector<std::uint64_t> others;  // Each has a color of its own, and reports 12 hours.
-    for (int r = 1; r < ranks; ++r)
+    for (int r = 1; r < ranks; ++r) {
       others.insert(others.end(),
                     {at(r), detail::nccl_machine() + at(r % machines), 43'200'000'000});
+    }
     auto const sum = [&](std::span<std::uint64_t> words, cudaStream_t) {
       copy_memory(words.data() + 3, others.data(), std::span(others).size_bytes());
     };

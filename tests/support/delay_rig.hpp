@@ -24,8 +24,9 @@ namespace scape::testing::delays {
 
 template <class Ranks>
 struct optimizer_on : std::type_identity<owning_optimizer<adamw, Ranks>> {};
-template <class C>
-struct optimizer_on<hierarchy<C>> : std::type_identity<owning_hierarchical_optimizer<adamw, C>> {};
+template <class Within, class Between>
+struct optimizer_on<hierarchy<Within, Between>>
+    : std::type_identity<owning_hierarchical_optimizer<adamw, Within, Between>> {};
 
 inline sparse_optimizer_options delayed(sparse_optimizer_options o, std::int64_t start = -1) {
   o.delay = 1;

@@ -17,6 +17,7 @@
 #include <memory>
 #include <span>
 #include <string>
+#include <utility>
 
 #include <scape/concepts.hpp>
 #include <scape/context/cuda.hpp>
@@ -36,8 +37,8 @@ namespace scape {
 //! CUDA graph. After a failure, every wait and every later operation throws the host communicator's
 //! error, or a cuda_error. A failed operation leaves the peers' blocks of `recv` unchanged.
 //!
-//! You may go on using a thread or MPI communicator directly: its operations wait for those that
-//! were started here.
+//! You may go on using one of scape's host communicators directly: its operations wait for those
+//! that were started here.
 template <communicator Host>
 requires std::same_as<typename Host::context_type, host_context>
 class host_staged_communicator {
@@ -89,6 +90,10 @@ class host_staged_communicator {
     return {*engine_, engine_->exchange(who, ctx, send, send_counts, recv, recv_counts)};
   }
 
+  //! Waits until all work on ctx.stream is done. In a hierarchy with NCCL it throws if either level
+  //! has failed, or at the timeout of the node's communicator.
+  void synchronize(cuda_context const& ctx) { own().synchronize(ctx.stream); }
+
   //! The pinned memory in use: the larger of what was reserved and of the largest operation so far.
   [[nodiscard]] std::size_t pinned_bytes() const { return own().pinned_bytes(); }
   //! Raises pinned_bytes() to `bytes`, after the operations in flight have ended. Operations travel
@@ -102,6 +107,7 @@ class host_staged_communicator {
 
  private:
   friend detail::comm_lock;
+  friend detail::hints<host_staged_communicator>;
 
   [[nodiscard]] engine& own() const {
     detail::expect(engine_ != nullptr, "host_staged_communicator", "it has been moved from");
@@ -118,6 +124,10 @@ template <class Host>
 struct detail::hints<host_staged_communicator<Host>>
     : default_hints<host_staged_communicator<Host>> {
   [[nodiscard]] static std::uint64_t machine() { return hints<Host>::machine(); }
+  static void watch(host_staged_communicator<Host>& comm, stream_guard guard) {
+    comm.own().watch(std::move(guard));
+  }
+  static void meet(host_staged_communicator<Host>& comm) { comm.own().meet(); }
 };
 
 }  // namespace scape

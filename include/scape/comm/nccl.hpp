@@ -422,6 +422,9 @@ struct hints<C> {
     a.engine().watch(b.engine());
     b.engine().watch(a.engine());
   }
+  [[nodiscard]] static stream_guard guard_of(nccl_communicator& comm) {
+    return comm.engine().guard();
+  }
   [[nodiscard]] static std::uint64_t machine() { return nccl_machine(); }
   static void set_machines(nccl_communicator& comm, std::span<std::uint64_t const> machines) {
     comm.set_machines(machines);

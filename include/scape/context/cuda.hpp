@@ -130,9 +130,9 @@ inline void allow_calls_during_captures() noexcept {
 //! An event without timing, for order between streams.
 class cuda_event {
  public:
-  explicit cuda_event(caller who = "cuda_event") {
+  explicit cuda_event(caller who = "cuda_event", unsigned flags = cudaEventDisableTiming) {
     cudaEvent_t event = nullptr;
-    check_cuda(cudaEventCreateWithFlags(&event, cudaEventDisableTiming), who, "cudaEventCreate");
+    check_cuda(cudaEventCreateWithFlags(&event, flags), who, "cudaEventCreate");
     event_.reset(event);
   }
   [[nodiscard]] cudaEvent_t get() const noexcept { return event_.get(); }

@@ -15,6 +15,7 @@
 #include <utility>
 #include <vector>
 
+#include <scape/detail/base/division.hpp>
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
 #include <scape/detail/checkpoint/residual_mean.hpp>

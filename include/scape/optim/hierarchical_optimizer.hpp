@@ -12,6 +12,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <istream>
+#include <optional>
 #include <ostream>
 #include <span>
 #include <string_view>
@@ -37,13 +38,13 @@ SCAPE_BEGIN_MODE
 //! Members without a comment behave as those of sparse_optimizer. The layout describes the whole
 //! vector and has one shard per rank of the job. Its spans, scope and block length apply; the
 //! optimizer places the shard boundaries itself. After a peer_error, save(), or regroup() onto
-//! a new hierarchy.
-template <update_rule Rule, communicator C>
+//! a new hierarchy. C is the communicator within a node, and Between the one between the nodes.
+template <update_rule Rule, communicator C, communicator Between = C>
 class hierarchical_optimizer {
-  using inner = sparse_optimizer<Rule, C>;
-  using dense = detail::node_collectives<C>;
+  using inner = sparse_optimizer<Rule, Between>;
+  using dense = detail::node_collectives<C, Between>;
   using topology = detail::node_topology<dense>;
-  using state_type = detail::optimizer_state<C>;
+  using state_type = detail::optimizer_state<Between>;
 
  public:
   using context_type = typename C::context_type;
@@ -79,7 +80,7 @@ class hierarchical_optimizer {
 
   //! `ranks`, `storage` and, with options.offload_residual, `residual` must outlive the optimizer.
   //! Does not communicate. Throws argument_error for invalid options or too little memory.
-  hierarchical_optimizer(hierarchy<C>& ranks, layout const& layout,
+  hierarchical_optimizer(hierarchy<C, Between>& ranks, layout const& layout,
                          sparse_optimizer_options const& options,
                          context_span<C, std::byte> storage,
                          context_span<C, std::byte> residual = {})
@@ -95,7 +96,10 @@ class hierarchical_optimizer {
             detail::state_placement{&layout_, own_part()})) {
     topology_.node().guard_gradients(state().intake ? state().trainer_state()
                                                     : state().arrays.state);
-    if (state().delay) topology_.node().set_norms_apart();
+    if (state().delay || detail::waits_on_host_only<C, Between>) topology_.node().set_norms_apart();
+    detail::expect(!config_.options.overlap_node_sums || topology_.node().has_norms_apart() ||
+                       ranks.ranks_per_node() == 1,
+                   who(), "overlap_node_sums needs a hierarchy with for_norms");
   }
 
   //! Collective. Every rank passes its whole gradient and its copy of all weights, layout.size()
@@ -113,8 +117,8 @@ class hierarchical_optimizer {
   }
   //! Accumulates one tensor's gradient in gradient_buffer(). Once a bucket is complete, it is
   //! reduce-scattered within the node; on CUDA this runs on a stream that the optimizer owns. With
-  //! options.delay, that waits for finish_step() in the first step, and in a hierarchy without
-  //! `for_norms`. On the host the call blocks until the node's other ranks complete the bucket.
+  //! options.delay, that waits for finish_step(), unless options.overlap_node_sums is set. On the
+  //! host a call that reduces a bucket blocks until the node's other ranks complete it.
   //! Clipping and the check for Inf and NaN apply to the node's mean gradient, separately for each
   //! part of each bucket.
   template <class Gradient>
@@ -157,6 +161,11 @@ class hierarchical_optimizer {
   void wait_for_weights(context_type const& ctx, std::int64_t tensor) {
     on(who("hierarchical_optimizer::wait_for_weights"), ctx).wait_for_weights(tensor);
   }
+  [[nodiscard]] std::optional<micro_batch> next_micro_batch(context_type const& ctx,
+                                                            std::int64_t total) {
+    auto const op = who("hierarchical_optimizer::next_micro_batch");
+    return between_nodes([&] { return detail::next_micro_batch(op, ctx, state(), total); });
+  }
   void set_arguments(context_type const& ctx, step_arguments const& arguments) {
     between_nodes([&] { part_.set_arguments(ctx, arguments); });
   }
@@ -186,7 +195,9 @@ class hierarchical_optimizer {
   [[nodiscard]] index_range part() const noexcept {
     return detail::node_parts{layout_.size(), ranks_->ranks_per_node()}[ranks_->local_rank()];
   }
-  [[nodiscard]] sparse_optimizer<Rule, C> const& part_optimizer() const noexcept { return part_; }
+  [[nodiscard]] sparse_optimizer<Rule, Between> const& part_optimizer() const noexcept {
+    return part_;
+  }
 
   [[nodiscard]] bool settled() const noexcept { return part_.settled(); }
   [[nodiscard]] std::int64_t slots() const noexcept { return part_.slots(); }
@@ -280,7 +291,7 @@ class hierarchical_optimizer {
     if (options.buckets == 0) return {};
     auto const sums = options.bfloat16_node_sums ? wire::bfloat16 : options.residual_format;
     return {detail::residual_of(sums), whole.size(), topology::staging_bytes(cut),
-            options.delay > 0 && cut.part.count > 1 ? topology::kept_length(cut) : 0};
+            options.overlap_node_sums && cut.part.count > 1 ? topology::kept_length(cut) : 0};
   }
   [[nodiscard]] topology make_topology() {
     auto cut = detail::cut_by_bucket(layout_, own_part(), config_.options.buckets);
@@ -309,7 +320,8 @@ class hierarchical_optimizer {
     detail::on_level(*ranks_, detail::level::within_node, [&] {
       state().finish(ctx, ranks_->within_node());
       auto const& node = topology_.node();
-      if (node.has_norms_apart()) state().finish(ctx, node.norm_communicator());
+      if (node.has_norms_apart())
+        node.on_norm_communicator([&](auto& comm) { state().finish(ctx, comm); });
     });
   }
 
@@ -338,7 +350,7 @@ class hierarchical_optimizer {
     synchronize_node(ctx);
   }
 
-  hierarchy<C>* ranks_;
+  hierarchy<C, Between>* ranks_;
   layout layout_;
   detail::step_config config_;
   arena storage_;
@@ -348,16 +360,16 @@ class hierarchical_optimizer {
 };
 
 //! What make_optimizer() returns for a hierarchy.
-template <update_rule Rule, communicator C>
+template <update_rule Rule, communicator C, communicator Between = C>
 using owning_hierarchical_optimizer =
-    owning_optimizer<Rule, hierarchy<C>, hierarchical_optimizer<Rule, C>>;
+    owning_optimizer<Rule, hierarchy<C, Between>, hierarchical_optimizer<Rule, C, Between>>;
 
 //! A hierarchical optimizer on the host that owns its memory. `ranks` and `pool` must outlive it.
 //! Throws argument_error for invalid options. The .cuh has the overload that takes a stream.
-template <update_rule Rule, communicator C>
+template <update_rule Rule, communicator C, communicator Between>
 requires std::same_as<typename C::context_type, host_context>
-[[nodiscard]] owning_hierarchical_optimizer<Rule, C> make_optimizer(
-    hierarchy<C>& ranks, layout const& layout, sparse_optimizer_options const& options,
+[[nodiscard]] owning_hierarchical_optimizer<Rule, C, Between> make_optimizer(
+    hierarchy<C, Between>& ranks, layout const& layout, sparse_optimizer_options const& options,
     host_pool* pool = nullptr) {
   return {ranks, layout, options, host_context{{}, pool}};
 }

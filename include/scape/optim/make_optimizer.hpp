@@ -12,6 +12,7 @@
 #include <cstdint>
 #include <exception>
 #include <istream>
+#include <optional>
 #include <ostream>
 #include <span>
 
@@ -45,11 +46,11 @@ class optimizer_buffer {
 };
 //! In a hierarchy, the buffer is registered only with the inter-node communicator, because the
 //! intra-node collectives send from the caller's memory.
-template <communicator C>
-class optimizer_buffer<hierarchy<C>> : public optimizer_buffer<C> {
+template <communicator Within, communicator Between>
+class optimizer_buffer<hierarchy<Within, Between>> : public optimizer_buffer<Between> {
  public:
-  optimizer_buffer(hierarchy<C>& ranks, bool registered, std::size_t bytes)
-      : optimizer_buffer<C>(ranks.between_nodes(), registered, bytes) {}
+  optimizer_buffer(hierarchy<Within, Between>& ranks, bool registered, std::size_t bytes)
+      : optimizer_buffer<Between>(ranks.between_nodes(), registered, bytes) {}
 };
 
 //! Holds the buffers of an owning_optimizer. It is a base class so that the buffers are allocated
@@ -62,8 +63,8 @@ struct optimizer_memory {
   template <communicator C>
   optimizer_memory(C& comm, layout const& layout, sparse_optimizer_options const& options)
       : optimizer_memory(options, comm, layout) {}
-  template <communicator C>
-  optimizer_memory(hierarchy<C>& ranks, layout const& layout,
+  template <communicator Within, communicator Between>
+  optimizer_memory(hierarchy<Within, Between>& ranks, layout const& layout,
                    sparse_optimizer_options const& options)
       : optimizer_memory(options, ranks, for_job(ranks, layout), ranks.ranks_per_node()) {}
 
@@ -122,6 +123,7 @@ class owning_optimizer : private detail::optimizer_memory<Optimizer, C>, public 
   using base::deliver;
   using base::finish_step;
   using base::load;
+  using base::next_micro_batch;
   using base::report;
   using base::save;
   using base::set_arguments;
@@ -150,6 +152,9 @@ class owning_optimizer : private detail::optimizer_memory<Optimizer, C>, public 
   template <class Weights>
   step_report const& deliver(Weights&& weights) {
     return base::deliver(context_, weights);
+  }
+  [[nodiscard]] std::optional<micro_batch> next_micro_batch(std::int64_t total) {
+    return base::next_micro_batch(context_, total);
   }
   void wait_for_weights(std::int64_t tensor) { base::wait_for_weights(context_, tensor); }
   void set_arguments(step_arguments const& arguments) { base::set_arguments(context_, arguments); }

@@ -113,6 +113,11 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! node in 2 bytes each, as it always does with a bfloat16 residual. One bfloat16 gradient per
   //! step is exact; other sums are rounded stochastically. The node's mean is summed in float32.
   bool bfloat16_node_sums = false;
+  //! In a hierarchy with buckets and a delay: a node reduce-scatters each bucket as soon as it is
+  //! complete, and not in finish_step(). It takes 4 / ranks_per_node bytes per parameter, and keeps
+  //! the results. A node's ranks must then have completed the same buckets before they wait for
+  //! each other in a collective of yours, so pass an empty gradient for an unused tensor.
+  bool overlap_node_sums = false;
 
   //! The exponent of layout::plan at `step`.
   [[nodiscard]] double ramp(std::int64_t step) const noexcept {
@@ -150,6 +155,12 @@ struct step_arguments {
   //! keeps its bound. Other ranks estimate the damping bases of a rank with less than half of the
   //! mean share, in memory that they allocate on first use.
   std::span<double const> shares = {};
+};
+
+//! One micro-batch that this rank computes: see sparse_optimizer::next_micro_batch().
+struct micro_batch {
+  std::int64_t index = 0;  //!< Its number in the step's global batch.
+  bool last = false;       //!< Whether it is this rank's last one, as add_gradient() asks.
 };
 
 //! Payload bytes this rank received.
@@ -210,6 +221,8 @@ inline void expect_valid_sizes(caller op, sparse_optimizer_options const& o) {
   expect(o.buckets > 0 || !o.overlap_forward, op, "overlap_forward needs buckets");
   expect(o.buckets > 0 || !o.bfloat16_node_sums, op,
          "bfloat16_node_sums needs buckets; without them, a gradient travels in its own type");
+  expect((o.buckets > 0 && o.delay > 0) || !o.overlap_node_sums, op,
+         "overlap_node_sums needs buckets and a delay; without a delay, buckets always overlap");
   expect(o.delay == 0 || o.delay == 1, op, "delay is neither 0 nor 1");
   expect(o.delay_start >= -1, op, "delay_start is negative; -1 means the end of the warm-up");
   expect(o.delay == 1 || o.delay_start == -1, op, "delay_start needs delay = 1");

@@ -9,6 +9,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <istream>
+#include <optional>
 #include <ostream>
 #include <span>
 #include <string_view>
@@ -223,6 +224,25 @@ class sparse_optimizer {
     on(state_.who("sparse_optimizer::wait_for_weights"), ctx).wait_for_weights(tensor);
   }
 
+  //! Divides a step's `total` micro-batches among the ranks by their measured speeds. Returns this
+  //! rank's next one, or nothing once it has had all, which may be at once. All ranks loop once per
+  //! step, with the same `total`:
+  //!
+  //!     while (auto const part = opt.next_micro_batch(ctx, 12)) forward_and_backward(*part);
+  //!
+  //! The step uses the mean over all micro-batches, so sum their gradients and leave their number
+  //! out of gradient_divisor. The loop's work on the context is timed, so keep evaluations and
+  //! collectives outside it. Shares that you have set replace the speeds, and make a run bitwise
+  //! repeatable. In a hierarchy a node's ranks get equally many, so `total` must be a multiple of
+  //! their number. The first call allocates. On CUDA it blocks only if the device is three steps
+  //! behind. Throws argument_error if the step already has gradients, during a capture, and on all
+  //! ranks three steps after their totals have differed.
+  [[nodiscard]] std::optional<micro_batch> next_micro_batch(context_type const& ctx,
+                                                            std::int64_t total) {
+    return detail::next_micro_batch(state_.who("sparse_optimizer::next_micro_batch"), ctx, state_,
+                                    total);
+  }
+
   //! Learning rate and weight decay of the steps to come, in the order of the context's work. With
   //! buckets, a step's gradient_divisor, flush and shares must be set before its first gradient.
   void set_arguments(context_type const& ctx, step_arguments const& arguments) {
@@ -230,15 +250,16 @@ class sparse_optimizer {
     detail::expect(!state_type::runtime::is_capturing(op, ctx), op,
                    "a graph does not keep arguments; set them before every launch");
     detail::expect_valid(op, state_.layout, arguments);
+    auto resolved = detail::with_division(op, state_, arguments);
     detail::expect(
-        !state_.within_step() || arguments.gradient_divisor == state_.arguments.divisor(), op,
+        !state_.within_step() || resolved.gradient_divisor == state_.arguments.divisor(), op,
         "gradient_divisor has changed within a step; set it before the first add_gradient()");
-    detail::expect(!state_.within_step() || std::ranges::equal(arguments.shares, state_.shares), op,
+    detail::expect(!state_.within_step() || std::ranges::equal(resolved.shares, state_.shares), op,
                    "the shares have changed within a step; set them before its first gradient");
     state_.expect_flush_settable(op, arguments.flush);
-    auto resolved = arguments;
     resolved.weight_decay = policy::weight_decay(op, state_.config, arguments);
-    state_.set_shares(op, ctx, arguments.shares);
+    detail::note_arguments(state_, arguments);
+    state_.set_shares(op, ctx, resolved.shares);
     state_.arguments.set(op, ctx, resolved, state_.trainer_state());
     state_.set_flush(arguments.flush);
   }
@@ -299,7 +320,7 @@ class sparse_optimizer {
   //! be captured into CUDA graphs: slots() of them in a row, graph[slot()]. To replay, launch
   //! graph[slot()] and call replayed(). Their learning rates are what set_arguments() enqueued
   //! last. After steps without a graph, synchronize() before the next replay. A run with delay,
-  //! damping or a host_staged_communicator is never settled.
+  //! damping, next_micro_batch() or a host_staged_communicator is never settled.
   [[nodiscard]] bool settled() const noexcept { return state_.settled(); }
   [[nodiscard]] std::int64_t slots() const noexcept { return state_.slots.size(); }
   [[nodiscard]] std::int64_t slot() const {

@@ -9,6 +9,8 @@
 //! and copies the incoming bytes to the device. The thread polls the event, and the caller waits on
 //! the host, so no stream ever waits for another one or for a peer. Operations start and end in
 //! order, and several can be in flight.
+//!
+//! Waiting for the device has no timeout, unless a stream_guard supplies one.
 
 #include <cuda_runtime_api.h>
 
@@ -26,6 +28,7 @@
 #include <string>
 #include <string_view>
 #include <thread>
+#include <utility>
 #include <vector>
 
 #include <scape/concepts.hpp>
@@ -33,6 +36,7 @@
 #include <scape/context/host.hpp>
 #include <scape/detail/base/comm_lock.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
+#include <scape/detail/comm/stream_guard.hpp>
 #include <scape/error.hpp>
 #include <scape/workspace.hpp>
 
@@ -120,6 +124,40 @@ class staging_engine {
     return enqueue(who, ctx, next);
   }
 
+  //! Returns once every rank has called it. It follows the queued operations, but no stream.
+  void meet() {
+    auto& next = free_entry();
+    next.meets = true;
+    next.send = {};
+    next.recv = {};
+    wait(enqueue(), {});
+  }
+
+  //! Call it before the first operation.
+  void watch(stream_guard guard) { guard_ = std::move(guard); }
+  //! With a guard, it throws if either communicator has failed. It then first waits for the aborted
+  //! kernels, so that their buffers are free, but not for a device that is frozen.
+  void synchronize(cudaStream_t stream) {
+    auto const who = name("synchronize");
+    if (!guard_) return check_cuda(cudaStreamSynchronize(stream), who, "cudaStreamSynchronize");
+    auto code = cudaErrorNotReady;
+    auto const is_done = [&] {
+      code = cudaStreamQuery(stream);
+      if (code != cudaErrorNotReady) return true;
+      std::this_thread::sleep_for(poll_interval);
+      return false;
+    };
+    try {
+      for (auto const start = clock::now(); !is_done();) guard_->check(who, clock::now() - start);
+      guard_->check(who, {});
+    } catch (error const&) {
+      for (auto const end = clock::now() + abort_time; !is_done() && clock::now() < end;) {
+      }
+      throw;
+    }
+    check_cuda(code, who, "the work on the stream");
+  }
+
   // basic_handle calls the following functions.
 
   static void expect_thread(ticket) noexcept {}
@@ -143,12 +181,14 @@ class staging_engine {
   }
 
  private:
+  using clock = std::chrono::steady_clock;
   //! The caller blocks once this many operations have not ended.
   static constexpr std::size_t most_queued = 64;
   static constexpr std::chrono::microseconds poll_interval{100};
+  static constexpr std::chrono::seconds abort_time{2};  // NCCL's kernels end sooner after an abort.
 
   struct operation {
-    bool gathers = false;
+    bool gathers = false, meets = false;
     around_own<std::byte const> send;
     around_own<std::byte> recv;
     std::vector<std::int64_t> send_counts, recv_counts;
@@ -172,8 +212,10 @@ class staging_engine {
   [[nodiscard]] std::size_t capacity() const noexcept { return pinned_->bytes().size(); }
   //! Needs the mutex, and no operation may be in flight.
   void grow(std::size_t bytes) {
+    known_to_mpi_ = guarded_memory();
     *pinned_ = pinned_buffer(0);  // frees the old memory first
     *pinned_ = pinned_buffer(bytes);
+    known_to_mpi_ = guarded_memory(pinned_->bytes());
   }
   template <class F>
   void announce(F const& change) {
@@ -198,6 +240,11 @@ class staging_engine {
     expect(!is_capturing(who, ctx.stream), who,
            "a host_staged_communicator waits on the host, so it cannot be captured");
     expect_device_of(who, ctx, *this);
+    auto& next = free_entry();
+    next.meets = false;
+    return next;
+  }
+  operation& free_entry() {
     lock_->await_borrower();
     std::unique_lock guard(mutex_);
     await_ended(guard, queued_ + 1 - ticket{most_queued});
@@ -208,6 +255,9 @@ class staging_engine {
     if (next.send.own.data() != next.recv.own.data())
       copy(who, next.recv.own, next.send.own, ctx.stream);
     check_cuda(cudaEventRecord(next.written.get(), ctx.stream), who, "cudaEventRecord");
+    return enqueue();
+  }
+  ticket enqueue() {
     std::lock_guard const guard(mutex_);
     if (failure_) std::rethrow_exception(failure_);
     lock_->delegate_to(thread_.get_id());
@@ -238,6 +288,10 @@ class staging_engine {
     }
   }
   void fail() noexcept {
+    try {
+      if (guard_) guard_->end(std::current_exception());
+    } catch (...) {  // NOLINT(bugprone-empty-catch): the caller's next wait aborts it again
+    }
     for (auto& each : queue_) each.handle.reset();
     announce([&] {
       failure_ = std::current_exception();
@@ -256,7 +310,7 @@ class staging_engine {
     bool const next_fits = has_next && used_ + entry(started_).bytes() <= capacity();
     guard.unlock();
 
-    if (next_fits && is_written(entry(started_))) {
+    if (next_fits && is_written(entry(started_), is_awaited)) {
       start(entry(started_++));
     } else if (!is_idle && has_arrived(entry(ended_), /*blocks=*/is_awaited && !next_fits)) {
       end(entry(ended_));
@@ -267,17 +321,29 @@ class staging_engine {
     return true;
   }
   [[nodiscard]] caller name_of(operation const& op) const noexcept {
-    return name(op.gathers ? "all_gather" : "exchange");
+    return name(op.gathers || op.meets ? "all_gather" : "exchange");
   }
-  [[nodiscard]] bool is_written(operation const& op) const {
-    auto const code = cudaEventQuery(op.written.get());
+  //! The guard is also asked once the bytes are there, since a failed kernel may have written them.
+  [[nodiscard]] bool is_written(operation const& op, bool is_awaited) {
+    auto const code = op.meets ? cudaSuccess : cudaEventQuery(op.written.get());
     if (code != cudaErrorNotReady) check_cuda(code, name_of(op), "cudaEventQuery");
+    if (!guard_) return code == cudaSuccess;
+    auto const now = clock::now();
+    if (code == cudaSuccess || !is_awaited) stuck_since_.reset();
+    guard_->check(name_of(op), now - stuck_since_.value_or(now));
+    if (code != cudaSuccess && is_awaited && !stuck_since_) stuck_since_ = now;
     return code == cudaSuccess;
   }
   void finish_copies(operation const& op) const {
     check_cuda(cudaStreamSynchronize(copies_.get()), name_of(op), "cudaStreamSynchronize");
   }
   void start(operation& op) {
+    if (op.meets) {
+      op.incoming = {};
+      std::span<std::byte const> const own = std::span(greetings_).subspan(at(rank_), 1);
+      op.handle = host_->all_gather(host_context(), own, std::span(greetings_), counts(ones_));
+      return;
+    }
     auto const memory = pinned_->bytes().subspan(used_, op.bytes());
     used_ += memory.size();
     op.incoming = memory.last(op.incoming_bytes());
@@ -308,7 +374,7 @@ class staging_engine {
     op.handle.reset();
     copy(name_of(op), op.recv.before, op.incoming.first(op.recv.before.size()), copies_.get());
     copy(name_of(op), op.recv.after, op.incoming.last(op.recv.after.size()), copies_.get());
-    finish_copies(op);
+    if (!op.meets) finish_copies(op);
     announce([&] {
       if (++ended_ == queued_) lock_->delegate_to({});
     });
@@ -322,9 +388,15 @@ class staging_engine {
   cuda_stream copies_;
   // Operations take consecutive parts of this memory, which is reused once none is in flight.
   std::unique_ptr<pinned_buffer> pinned_ = std::make_unique<pinned_buffer>(0);
+  guarded_memory known_to_mpi_;
   std::size_t used_ = 0;
   std::array<operation, most_queued> queue_;
   ticket started_ = 0;
+  // meet() all-gathers one byte per rank.
+  std::vector<std::byte> greetings_ = std::vector<std::byte>(at(size_));
+  std::vector<std::int64_t> ones_ = std::vector<std::int64_t>(at(size_), 1);
+  std::optional<stream_guard> guard_;
+  std::optional<clock::time_point> stuck_since_;  // since when an awaited operation is unwritten
 
   // The mutex guards the members after it, and the size of the pinned memory.
   std::mutex mutex_;

@@ -9,6 +9,7 @@
 #include <cstdint>
 #include <initializer_list>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <utility>
@@ -230,9 +231,32 @@ struct runtime<cuda_context> {
     void wait(caller who, cuda_context const& ctx) const {
       check_cuda(cudaStreamWaitEvent(ctx.stream, event_.get(), 0), who, "cudaStreamWaitEvent");
     }
+    [[nodiscard]] bool is_reached() const noexcept {
+      return cudaEventQuery(event_.get()) == cudaSuccess;
+    }
 
    private:
     cuda_event event_{"sparse_optimizer"};
+  };
+  class timer {
+   public:
+    void start(caller who, cuda_context const& ctx) const { record(who, begin_, ctx); }
+    void stop(caller who, cuda_context const& ctx) const { record(who, end_, ctx); }
+    [[nodiscard]] std::optional<double> seconds() const noexcept {
+      float milliseconds = 0;
+      if (cudaEventQuery(end_.get()) != cudaSuccess ||
+          cudaEventElapsedTime(&milliseconds, begin_.get(), end_.get()) != cudaSuccess)
+        return std::nullopt;
+      return milliseconds / 1000;
+    }
+
+   private:
+    static void record(caller who, cuda_event const& event, cuda_context const& ctx) {
+      check_cuda(cudaEventRecord(event.get(), ctx.stream), who, "cudaEventRecord");
+    }
+
+    cuda_event begin_{"sparse_optimizer", cudaEventDefault};
+    cuda_event end_{"sparse_optimizer", cudaEventDefault};
   };
   //! Runs a job on a side stream, concurrently with the caller's stream. See host/background.hpp.
   class background {

@@ -9,6 +9,7 @@
 #include <cstdint>
 #include <cstring>
 #include <initializer_list>
+#include <optional>
 #include <span>
 #include <utility>
 
@@ -16,6 +17,7 @@
 #include <scape/detail/base/backend.hpp>
 #include <scape/detail/base/fault.hpp>
 #include <scape/detail/base/overlap.hpp>
+#include <scape/detail/base/stopwatch.hpp>
 #include <scape/detail/host/background.hpp>
 #include <scape/error.hpp>
 #include <scape/workspace.hpp>
@@ -119,6 +121,19 @@ struct runtime<host_context> {
   struct marker {
     void record(caller, host_context const&) const noexcept {}
     void wait(caller, host_context const&) const noexcept {}
+    [[nodiscard]] static bool is_reached() noexcept { return true; }
+  };
+  //! Measures the time between two points in a context's work.
+  class timer {
+   public:
+    void start(caller, host_context const&) noexcept { watch_.lap(); }
+    void stop(caller, host_context const&) noexcept { seconds_ = watch_.lap() / 1000; }
+    //! Returns nothing until the work has reached both points. It does not wait.
+    [[nodiscard]] std::optional<double> seconds() const noexcept { return seconds_; }
+
+   private:
+    stopwatch watch_;
+    double seconds_ = 0;
   };
 };
 

@@ -37,9 +37,12 @@ class stored_arguments {
       std::ranges::copy(arguments.groups, staged_.begin());
     }
     runtime<Context>::enqueue_copy(op, ctx, stored_.data(), staged_.data(), stored_.size_bytes());
-    if (arguments.gradient_divisor == divisor_) return;
-    runtime<Context>::run(op, ctx, set_divisor{state, arguments.gradient_divisor});
-    divisor_ = arguments.gradient_divisor;
+    set_divisor(op, ctx, arguments.gradient_divisor, state);
+  }
+  void set_divisor(caller op, Context const& ctx, float divisor, step_state* state) {
+    if (divisor == divisor_) return;
+    runtime<Context>::run(op, ctx, detail::set_divisor{state, divisor});
+    divisor_ = divisor;
   }
 
   [[nodiscard]] std::span<group_arguments> stored() const noexcept { return stored_; }

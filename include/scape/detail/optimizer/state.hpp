@@ -20,19 +20,22 @@
 #include <scape/detail/base/scratch_lease.hpp>
 #include <scape/detail/base/shares.hpp>
 #include <scape/detail/base/warning.hpp>
-#include <scape/detail/checkpoint/in_flight.hpp>
 #include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/optimizer/arguments.hpp>
+#include <scape/detail/optimizer/binding_choices.hpp>
 #include <scape/detail/optimizer/bucket.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/delay_state.hpp>
 #include <scape/detail/optimizer/extra_memory.hpp>
 #include <scape/detail/optimizer/lineage.hpp>
+#include <scape/detail/optimizer/loaded_facts.hpp>
 #include <scape/detail/optimizer/mask_history.hpp>
 #include <scape/detail/optimizer/mask_ring.hpp>
 #include <scape/detail/optimizer/memory.hpp>
+#include <scape/detail/optimizer/pace.hpp>
 #include <scape/detail/optimizer/pinned_bytes.hpp>
 #include <scape/detail/optimizer/shape.hpp>
+#include <scape/detail/optimizer/step_notices.hpp>
 #include <scape/detail/optimizer/step_order.hpp>
 #include <scape/detail/optimizer/tensor_intake.hpp>
 #include <scape/detail/optimizer/tensor_tables.hpp>
@@ -44,36 +47,6 @@ namespace scape::detail {
 
 struct checkpoint_runs;  // see checkpoint/listing.hpp
 struct kept_states;      // see regroup/regrouping.hpp
-template <communicator C>
-struct optimizer_state;
-
-//! Data from a loaded checkpoint that the first step after load() still has to check or apply.
-template <communicator C>
-struct loaded_facts {
-  std::uint64_t masks_hash = 0;
-  //! Whether state_arrays::rest holds whole master weights from an old checkpoint. The next step
-  //! subtracts the model's weights from them.
-  bool whole_master_weights = false;
-  stored_flight flight = {};
-  //! Points to next_loaded_changes(). Calling it through a pointer means that only programs that
-  //! load checkpoints have to compile it.
-  std::span<indexed_value> (*next_changes)(caller, typename C::context_type const&,
-                                           optimizer_state<C>&) = nullptr;
-  std::int64_t delivered = 0;  //!< The number of words of `flight` that are already applied.
-};
-
-//! How the optimizer behind a binding differs from one that a C++ program uses.
-struct binding_choices {
-  //! Whether the optimizer warns of the mistakes that a framework's binding finds by itself.
-  bool audits = true;
-  //! Whether all groups take the first rank's learning rate in each step, so that ranks with other
-  //! rates keep equal weights. It suits a binding whose steps have one rate and no other argument.
-  bool follows_first_rate = false;
-  bool refuses_swapped_shapes = false;  //!< See shape_check.
-  //! Whether a failed run always restarts from files, which hold each rank's own node part. The
-  //! other weights then need not survive an abort, so the node gathers them without staging.
-  bool restarts_after_failure = false;
-};
 
 template <communicator C>
 struct optimizer_state : optimizer_shape {
@@ -143,6 +116,8 @@ struct optimizer_state : optimizer_shape {
         spare(storage) {
     expect(!config.options.bfloat16_node_sums || within.model != nullptr, who(),
            "bfloat16_node_sums needs a hierarchy");
+    expect(!config.options.overlap_node_sums || within.model != nullptr, who(),
+           "overlap_node_sums needs a hierarchy");
     buckets.reserve(where.runs.size());
     for (auto const& l : bucket_layouts()) {
       buckets.emplace_back(who(), l, config, buckets.empty() ? nullptr : &buckets.back(),
@@ -237,10 +212,16 @@ struct optimizer_state : optimizer_shape {
   //! Returns the number of the step that is being communicated, counting skipped steps too. With a
   //! delay, the trainer may already be in the next step.
   [[nodiscard]] std::int64_t call() const noexcept { return running.step; }
-  void begin_exchange() noexcept {
+  void begin_exchange() {
     running = {};
     running.step = slots.calls();
+    time = {};
+    if (!is_divided()) return;
+    time = {true, time_message::pack(pacing->clock.seconds(), pacing->total)};
+    pacing->divider.count_step();
   }
+  //! Whether next_micro_batch() has divided the step that the trainer is in, or begins next.
+  [[nodiscard]] bool is_divided() const noexcept { return pacing && pacing->step == slots.calls(); }
   //! Whether the step that the trainer is in, or begins next, is delayed.
   [[nodiscard]] bool delays() const noexcept {
     return delay && slots.calls() >= config.delay_start();
@@ -275,6 +256,8 @@ struct optimizer_state : optimizer_shape {
   void set_shares(caller op, context_type const& ctx, std::span<double const> wanted) {
     if (std::ranges::equal(wanted, shares)) return;
     if (damping) damping->set_shares(op, ctx, wanted);
+    if (damping && binding.audits)
+      runtime::run(op, ctx, set_shares_hash{&arrays.state->drift, damping->substitutes_hash()});
     shares.assign(wanted.begin(), wanted.end());
     own_norm_bound = equal_norm_bound * excess_share(shares, rank());
   }
@@ -291,7 +274,7 @@ struct optimizer_state : optimizer_shape {
     config.options.max_norm = delay->next_max_norm;
   }
   [[nodiscard]] bool settled() const noexcept {
-    return !delay && !damping && !stages_through_host<C> && slots.started() &&
+    return !delay && !damping && !pacing && !stages_through_host<C> && slots.started() &&
            buckets[0].densities.settled(slots.calls());
   }
   //! Whether the next step may be captured into a CUDA graph, or replayed from one.
@@ -313,6 +296,7 @@ struct optimizer_state : optimizer_shape {
     expect(!runtime::is_capturing(op, ctx) || fits_graph(), op,
            delay     ? "a step with delay ends in the next one, so it cannot be captured"
            : damping ? "steps with damping differ from each other, so they cannot be captured"
+           : pacing  ? "an optimizer that divides its batches cannot be captured"
            : stages_through_host<C>
                ? "a step that waits on the host cannot be captured"
                : "a captured step needs steps before it until settled() is true, and then "
@@ -364,6 +348,7 @@ struct optimizer_state : optimizer_shape {
       report.step = -1;
     }
     slots.resume(steps + skipped);
+    if (pacing && pacing->step != pacing->no_step) pacing->step = pacing->replaced_step;
     for (auto& b : buckets) b.resume(op, slots.calls());
     history.clear(op);
     if (intake) intake->resume(op, fresh.scalars, ranks());
@@ -375,6 +360,7 @@ struct optimizer_state : optimizer_shape {
     drift.local_rank = where.part.index;
     drift.ranks_per_node = where.part.count;
     drift.follows_first_rate = binding.follows_first_rate;
+    if (damping) drift.shares_hash = damping->substitutes_hash();
     return drift;
   }
   //! Adopts the global masks that a checkpoint holds for the next steps. `under_way` is in host
@@ -405,32 +391,9 @@ struct optimizer_state : optimizer_shape {
         within_step() || awaits_pieces())
       order.fail();
   }
-  //! Warns if many steps in a row were skipped, or if the ranks have come to differ. It does not
-  //! synchronize, so on CUDA it sees only the steps that the device has finished.
   SCAPE_NOINLINE void show_notices() {
-    if (auto const row = notices.take(notice_kind::skipped_steps); row != 0) {
-      warn(who(),
-           concat({row,
-                   " steps in a row were skipped, so the weights no longer change. In each, a "
-                   "rank's gradient had an Inf or a NaN, or the trainer asked to skip. Check the "
-                   "loss, the weights and the loss scale, or go back to a checkpoint"}));
-    }
-    if (auto const peer = notices.take(notice_kind::other_rates); peer != 0) {
-      warn_of_drift(
-          "learning rates or weight decays", peer - 1,
-          binding.follows_first_rate
-              ? "All ranks use the learning rate of rank 0"
-              : "Each shard follows its owner's, and with damping the weights drift apart");
-    }
-    if (auto const peer = notices.take(notice_kind::other_weights); peer != 0) {
-      warn_of_drift("weights", peer - 1,
-                    "The ranks train different models, and a checkpoint would mix their shards");
-    }
-  }
-  SCAPE_COLD void warn_of_drift(char const* what, std::int64_t peer, char const* effect) const {
-    warn(who_in_job(),
-         concat({"the ", what, " of this rank and of rank ", peer, " have come to differ by step ",
-                 slots.calls(), ". ", effect, ". Change them alike on all ranks"}));
+    notices.warn_of_skips(who());
+    notices.warn_of_differences(who_in_job(), slots.calls(), binding.follows_first_rate);
   }
   //! Returns `ctx` with the scratch memory in which masks are decoded.
   [[nodiscard]] context_type for_masks(context_type ctx) const noexcept {
@@ -440,7 +403,12 @@ struct optimizer_state : optimizer_shape {
   //! Waits for the all-gather of the damping bases. It runs concurrently with the mask's
   //! all-gather, so every wait for the masks must call this function too.
   void wait_for_bases(context_type const& ctx) {
-    if (damping) damping->wait(ctx);
+    try {
+      if (damping) damping->wait(ctx);
+    } catch (peer_error const&) {  // A GPU may have found the cause only after the refresh began.
+      notices.expect_same_shares(who_in_job(), /*matters=*/true);
+      throw;
+    }
   }
   void wait_for_mask_transfers(context_type const& ctx) {
     wait_for_bases(ctx);
@@ -491,7 +459,7 @@ struct optimizer_state : optimizer_shape {
   }
   //! Waits for the context's work. If a collective failed, marks the step as failed and rethrows.
   void finish(context_type const& ctx) { finish(ctx, *comm); }
-  void finish(context_type const& ctx, C& used) {
+  void finish(context_type const& ctx, auto& used) {
     try {
       runtime::synchronize(who(), ctx, used);
     } catch (argument_error const&) {
@@ -558,7 +526,9 @@ struct optimizer_state : optimizer_shape {
   double flag_wait_ms = 0;
   //! Whether damping replaces the rule's own kind of weight decay, and has yet to warn of that.
   bool replaces_rule_decay = false;
-  typename runtime::notices notices;  //!< What kernels tell the host: see show_notices().
+  step_notices<context_type> notices;
+  std::unique_ptr<pace<context_type>> pacing;  //!< null until the first next_micro_batch()
+  travelling_time time;
 
   // State that only checkpointing and regroup() set.
   loaded_facts<C> loaded;

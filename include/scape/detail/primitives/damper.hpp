@@ -17,6 +17,7 @@
 #include <utility>
 #include <vector>
 
+#include <scape/detail/base/hash_word.hpp>
 #include <scape/detail/base/shares.hpp>
 #include <scape/detail/comm/sealed.hpp>
 #include <scape/detail/host/damping.hpp>
@@ -119,6 +120,13 @@ class damper {
       runtime::enqueue_clear(op, ctx, spare_);
     }
     choose_substitutes(shares, substitutes_);
+  }
+  //! Returns a hash of what set_shares() has chosen, on which all ranks must agree in a refresh.
+  [[nodiscard]] std::uint64_t substitutes_hash() const noexcept {
+    std::uint64_t hash = 0;
+    for (int rank = 0; rank < who_.size; ++rank)
+      hash += hash_word(at(substitutes_[at(rank)]), rank);
+    return hash;
   }
   //! Fixes the substitutes of the coming refresh(), which may run concurrently with set_shares().
   //! Call it in a step that refreshes, after its last gradient.

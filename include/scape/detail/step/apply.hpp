@@ -36,6 +36,7 @@ void apply_changes(caller op, typename C::context_type const& ctx, optimizer_sta
           apply_to<Weights>{weights + b.model_begin, s.options().format == wire::float32});
     }
   }
+  topology.meet();
   for (auto b = first; b < last; ++b)
     topology.gather_updated(op, ctx, b, weights, runs, s.binding.restarts_after_failure);
 }

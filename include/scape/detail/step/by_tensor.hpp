@@ -11,8 +11,8 @@
 //!
 //! A delayed step sends nothing before finish(), because its mask arrives with the previous step's
 //! weight update. Neither does a step that is sent bucket by bucket. If node_topology::takes_turns
-//! is true, the node's means then reach the residual only in finish(). A delayed step may still
-//! compute them during the backward pass: see node_topology::reduce_ahead().
+//! is true, the node's means then reach the residual only in finish(). With overlap_node_sums, a
+//! delayed step still computes them during the backward pass: see node_topology::reduce_ahead().
 
 #include <algorithm>
 #include <cstddef>
@@ -25,6 +25,7 @@
 #include <scape/detail/step/accumulate.hpp>
 #include <scape/detail/step/agreement.hpp>
 #include <scape/detail/step/bucket_exchange.hpp>
+#include <scape/detail/step/division.hpp>
 #include <scape/detail/step/select.hpp>
 
 namespace scape::detail {
@@ -98,6 +99,7 @@ class by_tensor {
   //! Declares that all tensors have had their last gradient. The node's communicator is then free
   //! for the caller's stream.
   void complete_all() const {
+    end_micro_batches(op_, ctx_, s_);
     complete_from(0, /*polls=*/false);
     if (reduces_ahead()) in_.side_stream.join(op_, ctx_);
   }
@@ -151,6 +153,7 @@ class by_tensor {
     if (s_.order.begin_adding()) {
       // Wait until the previous step's top-k has read the residual, or has its own copy.
       s_.in_flight() ? s_.delay->background.await_release(op_, ctx_) : s_.join(ctx_);
+      end_earlier_division(op_, ctx_, s_);
       std::ranges::fill(in_.added, 0);
       in_.awaited = in_.added.size();
       in_.unreduced = topology_.batches();
@@ -216,6 +219,7 @@ class by_tensor {
     if (Topology::takes_turns && in_.has_sent()) {
       auto& last = s_.buckets[in_.group.last];
       last.exchange().wait(last.beside_messages(work));
+      topology_.meet();
     }
     auto const& batch = topology_.batch(number);
     auto const add_mean = [&]<class T>(auto const& staged, T const* mean) {
@@ -246,6 +250,7 @@ class by_tensor {
     complete_mask(op_, ctx_, s_);
     // The all-gathers of later steps' masks must end before a collective within the node starts.
     if (Topology::takes_turns) s_.wait_for_mask_transfers(ctx_);
+    if (!reduces_ahead()) topology_.meet();
     make_room(op_, ctx_, s_);
   }
 

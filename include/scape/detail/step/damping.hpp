@@ -50,6 +50,7 @@ void watch_rule_decay(caller op, typename C::context_type const& ctx, optimizer_
 template <communicator C>
 void send_bases(caller op, typename C::context_type const& ctx, optimizer_state<C>& s) {
   if (!s.damping) return;
+  s.notices.expect_same_shares(s.who_in_job(), s.damping->refreshes(s.call()));
   if (s.intake && s.damping->observes(s.call()))
     s.damping->forget_if(op, ctx, &s.arrays.state->skipped);
   if (auto const turn = s.damping->plan().turn_at(s.call()))

@@ -26,21 +26,33 @@ template <communicator C>
   return started;
 }
 
+struct write_double {
+  double* to;
+  double value;
+  SCAPE_HOST_DEVICE void operator()() const { *to = value; }
+};
+
 //! Sums one or two doubles over the ranks. They are all-gathered and then added in rank order, so
-//! every rank gets the same result.
+//! every rank gets the same result. In a divided step, each rank's time follows its doubles.
 template <communicator C>
 struct partial_sums {
   optimizer_state<C>& s;
   int count = 1;
+  int sent = count + (s.time.is_on ? 1 : 0);
   //! The number of doubles per rank in the all-gather. If messages have a checksum, this includes
   //! the checksum and padding to 16 bytes.
-  std::int64_t stride = sealed_size<C>(count * width) / width;
+  std::int64_t stride = sealed_size<C>(sent * width) / width;
   static constexpr std::int64_t width = sizeof(double);
 
   //! Where this rank writes its sums, in the context's memory.
   [[nodiscard]] double* own() const { return s.arrays.exchanged.data() + s.rank() * stride; }
   [[nodiscard]] sealed_collective<C> gather(typename C::context_type const& ctx) const {
-    s.running.bytes.control += count * width * (s.ranks() - 1);
+    s.running.bytes.control += sent * width * (s.ranks() - 1);
+    if (s.time.is_on) {
+      optimizer_state<C>::runtime::run(s.who(), ctx, write_double{own() + count, s.time.message});
+      s.time.gathered = s.arrays.exchanged.data() + count;
+      s.time.stride = stride;
+    }
     auto const all = s.arrays.exchanged.first(at(stride * s.ranks()));
     return gather_blocks(s, ctx, std::as_writable_bytes(all));
   }

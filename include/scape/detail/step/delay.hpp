@@ -11,6 +11,7 @@
 
 #include <scape/detail/optimizer/report.hpp>
 #include <scape/detail/step/bucket_exchange.hpp>
+#include <scape/detail/step/division.hpp>
 #include <scape/detail/step/node_mean.hpp>
 #include <scape/detail/step/update.hpp>
 
@@ -109,7 +110,10 @@ struct delayed_step {
     }
   }
   [[nodiscard]] add_terms sum() const {
-    return topology.add_up(op, ctx, sender.finish_exchanges(), share_norm{s.arrays.state});
+    auto const sums =
+        topology.add_up(op, ctx, sender.finish_exchanges(), share_norm{s.arrays.state});
+    share_times(op, ctx, s, topology);
+    return sums;
   }
   void finish(add_terms const& sums) const {
     decide(op, ctx, s, sums, /*may_skip=*/true);

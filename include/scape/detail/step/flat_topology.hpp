@@ -25,6 +25,7 @@ struct flat_topology {
 
   [[nodiscard]] static comm_lock* node_lock(caller) noexcept { return nullptr; }
 
+  static void meet() noexcept {}
   static void add_zeros(caller, auto const&, std::size_t) noexcept {}
   [[nodiscard]] static add_terms add_up(caller, auto const&, add_terms sum, auto) { return sum; }
   static void gather_updated(caller, auto const&...) noexcept {}

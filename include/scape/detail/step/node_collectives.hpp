@@ -25,7 +25,8 @@
 
 namespace scape::detail {
 
-template <communicator C>
+//! C is the communicator within the node, and Between the one between the nodes.
+template <communicator C, communicator Between>
 class node_collectives {
  public:
   using context_type = typename C::context_type;
@@ -55,11 +56,10 @@ class node_collectives {
 
   //! `scratch` is the number of bytes of scratch memory that every rank is sure to have, in
   //! addition to the buffer for the node's mean gradient.
-  node_collectives(caller op, hierarchy<C>& ranks, residual_pointer sums, std::int64_t n,
+  node_collectives(caller op, hierarchy<C, Between>& ranks, residual_pointer sums, std::int64_t n,
                    std::size_t staging, std::size_t scratch, arena& storage)
       : ranks_(&ranks),
         comm_(&ranks.within_node()),
-        norm_comm_(comm_),
         scratch_(scratch),
         norms_(storage.take<part_norm>(size() * norm_stride)),
         seals_(storage.take<seal>(seal_count(size(), 2))),
@@ -69,7 +69,7 @@ class node_collectives {
         staging_(take_bytes(storage, staging)),
         send_(at(size())),
         recv_(send_),
-        norm_counts_(send_.size(), norm_stride * std::int64_t{sizeof(part_norm)}),
+        row_counts_(send_),
         send_blocks_(send_.size() * runs_at_once),
         recv_blocks_(send_blocks_.size()),
         runs_(send_blocks_.size()) {
@@ -94,13 +94,23 @@ class node_collectives {
   //! Moves all_reduce() to the node's second communicator, if the hierarchy has one. It may then
   //! run on another thread or stream than the other collectives.
   void set_norms_apart() {
-    if (!ranks_->for_norms_ || size() == 1) return;
-    norm_comm_ = &*ranks_->for_norms_;
-    if constexpr (checks_arrival) static_cast<void>(norm_comm_->failure_flag());
+    if (size() == 1) return;
+    apart_ = hierarchy_access::for_norms(*ranks_);
+    if constexpr (seals_messages<Between>) {
+      if (apart_ != nullptr) static_cast<void>(apart_->failure_flag());
+    }
   }
-  [[nodiscard]] bool has_norms_apart() const noexcept { return norm_comm_ != comm_; }
-  [[nodiscard]] C& norm_communicator() const noexcept { return *norm_comm_; }
-  [[nodiscard]] comm_lock* lock(caller op) const { return comm_lock::of(op, *norm_comm_); }
+  [[nodiscard]] bool has_norms_apart() const noexcept { return apart_ != nullptr; }
+  //! Returns f(the communicator of all_reduce()).
+  template <class F>
+  auto on_norm_communicator(F const& f) const {
+    return apart_ != nullptr ? f(*apart_) : f(*comm_);
+  }
+  [[nodiscard]] comm_lock* lock(caller op) const {
+    return on_norm_communicator([&](auto& comm) { return comm_lock::of(op, comm); });
+  }
+  //! Call it between a wait for other nodes and a dense collective: see meet_in_node().
+  void meet() { meet_in_node(*ranks_); }
 
   //! Returns the flat buffer in which this rank accumulates gradients until the node averages them.
   //! The trainer can therefore free its own gradients.
@@ -204,8 +214,16 @@ class node_collectives {
   template <class Share>
   void all_reduce(caller who, context_type const& ctx, Share const& share) {
     backend::run(who, ctx, write_part_norm<Share>{share, norms_.data() + rank() * norm_stride});
-    gather_on(*norm_comm_, who, ctx, std::as_writable_bytes(norms_), norm_counts_, share.state, {});
+    gather_rows(who, ctx, std::as_writable_bytes(norms_), share.state);
     backend::run(who, ctx, add_part_norms<Share>{share, norms_.data(), size(), norm_stride});
+  }
+  //! All-gathers one short row per rank in place, on the communicator of all_reduce(). Each row
+  //! must end with room for a checksum.
+  void gather_rows(caller who, context_type const& ctx, std::span<std::byte> rows,
+                   step_state* state) {
+    std::ranges::fill(row_counts_, std::ssize(rows) / size());
+    on_norm_communicator(
+        [&](auto& comm) { gather_on(comm, who, ctx, rows, row_counts_, state, {}); });
   }
 
   //! Compares the start records and gradient types of all ranks of the job, and throws
@@ -218,7 +236,7 @@ class node_collectives {
     // NCCL connects on first use, which should not happen beside a step in flight.
     if (has_norms_apart()) {
       on_level(*ranks_, level::within_node,
-               [&] { static_cast<void>(gather_values(who, ctx, *norm_comm_, std::vector{0})); });
+               [&] { static_cast<void>(gather_values(who, ctx, *apart_, std::vector{0})); });
     }
     auto const sent = gradient_type != 0 ? gradient_type : static_cast<int>(sums_.bytes(1));
     auto const types = gather(ctx, *ranks_, std::int64_t{sent});
@@ -231,7 +249,8 @@ class node_collectives {
  private:
   using backend = runtime<context_type>;
   static constexpr bool on_stream = !std::same_as<context_type, host_context>;
-  static constexpr std::int64_t norm_stride = 1 + seal_bytes<C> / std::int64_t{sizeof(part_norm)};
+  static constexpr std::int64_t norm_stride =
+      1 + std::max(seal_bytes<C>, seal_bytes<Between>) / std::int64_t{sizeof(part_norm)};
 
   //! The most runs per rank that one operation of all_gather() moves.
   static constexpr int runs_at_once = has_scattered_exchange<C> ? 32 : 1;
@@ -301,7 +320,7 @@ class node_collectives {
     std::ranges::fill(recv_, std::ssize(all) / size());
     gather_on(*comm_, who, ctx, all, recv_, guarded_, apart);
   }
-  void gather_on(C& comm, caller who, context_type ctx, std::span<std::byte> all,
+  void gather_on(auto& comm, caller who, context_type ctx, std::span<std::byte> all,
                  std::span<std::int64_t const> counts, step_state* state, std::span<seal> apart) {
     if (all.empty() || comm.size() == 1) return;
     ctx.scratch = {};
@@ -329,9 +348,9 @@ class node_collectives {
                                                 stride, rank, ranks, inverse, mean + done});
   }
 
-  hierarchy<C>* ranks_;
+  hierarchy<C, Between>* ranks_;
   C* comm_;
-  C* norm_comm_;
+  Between* apart_ = nullptr;
   std::size_t scratch_;
   step_state* guarded_ = nullptr;
   std::span<part_norm> norms_;
@@ -339,7 +358,7 @@ class node_collectives {
   std::span<float> tails_;
   residual_pointer sums_;
   std::span<std::byte> staging_;
-  std::vector<std::int64_t> send_, recv_, norm_counts_;
+  std::vector<std::int64_t> send_, recv_, row_counts_;
   std::vector<std::span<std::byte const>> send_blocks_;
   std::vector<std::span<std::byte>> recv_blocks_, runs_;
 };

@@ -76,6 +76,11 @@ class node_topology {
   //! holds it.
   [[nodiscard]] comm_lock* node_lock(caller op) { return node_.lock(op); }
 
+  //! Call it between a wait for other nodes and a dense collective: see meet_in_node().
+  void meet() {
+    if constexpr (takes_turns) node_.meet();
+  }
+
   // The following functions run before the update.
 
   //! Reduce-scatters a whole gradient within the node, and returns this rank's part of the mean.
@@ -212,6 +217,7 @@ class node_topology {
     }
   }
   void all_gather(caller op, context_type const& ctx, auto weights) {
+    meet();
     for (std::size_t b = 0; b < batches(); ++b) all_gather(op, ctx, b, weights);
   }
 

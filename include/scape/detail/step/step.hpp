@@ -39,6 +39,7 @@
 #include <scape/detail/step/by_tensor.hpp>
 #include <scape/detail/step/decide.hpp>
 #include <scape/detail/step/delay.hpp>
+#include <scape/detail/step/division.hpp>
 #include <scape/detail/step/flat_topology.hpp>
 #include <scape/detail/step/node_mean.hpp>
 #include <scape/detail/step/select.hpp>
@@ -81,6 +82,8 @@ struct optimizer_step {
   void begin(Weights const& weights, Gradient const& gradient) const {
     s.expect_lengths(op, weights.size(), gradient.size());
     s.expect_ready(op, ctx);
+    end_earlier_division(op, ctx, s);
+    end_micro_batches(op, ctx, s);
     expect_ranks_alike<typename Gradient::value_type>(op, ctx, s, topology, weights);
     watch_rule_decay<rule>(op, ctx, s);
     s.order.begin(op, step_phase::idle);
@@ -110,6 +113,7 @@ struct optimizer_step {
     abandon_on_failure const guard{s};
     auto norm = whole(gradient).exchange(nonfinite);
     if (s.options().max_norm > 0) norm = topology.add_up(op, ctx, norm, share_norm{s.arrays.state});
+    share_times(op, s.buckets[0].beside_messages(ctx), s, topology);
     s.order.end_exchange();
     return norm;
   }
@@ -149,6 +153,7 @@ struct optimizer_step {
     tensors().finish();
     auto const sums = buckets(ctx).finish_exchanges(s.intake->scalars);
     add_now(s, ctx, topology.add_up(op, ctx, sums, share_norm{s.arrays.state}));
+    share_times(op, ctx, s, topology);
     s.order.end_exchange();
   }
   template <class Weights>
@@ -312,6 +317,7 @@ struct optimizer_step {
       if constexpr (Topology::takes_turns) {
         timed const waiting("scape::mask", s.running.milliseconds.mask);
         s.wait_for_mask_transfers(ctx);
+        topology.meet();
       }
       timed const reducing("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
       return topology.mean_of(op, ctx, gradient);

@@ -43,6 +43,7 @@
 #include <scape/detail/comm/nccl/timeouts.hpp>
 #include <scape/detail/comm/nccl/usage.hpp>
 #include <scape/detail/comm/routes.hpp>
+#include <scape/detail/comm/stream_guard.hpp>
 #include <scape/detail/comm/typed_call.hpp>
 #include <scape/detail/cuda/failure_flag.hpp>
 #include <scape/error.hpp>
@@ -150,6 +151,16 @@ class nccl_engine {
   }
   //! Waits also end if `other` fails, whose stuck collective may hold up their stream.
   void watch(nccl_engine const& other) { watched_.emplace_back(other.self_); }
+  //! Lets a communicator of another kind fail together with this one.
+  [[nodiscard]] stream_guard guard() const {
+    std::weak_ptr<nccl_engine*> const weak = self_;
+    return {[weak](caller who, std::chrono::steady_clock::duration waited) {
+              if (auto const self = weak.lock()) (*self)->check_wait(who, waited);
+            },
+            [weak](std::exception_ptr const& failure) {
+              if (auto const self = weak.lock()) (*self)->end(failure);
+            }};
+  }
   //! The next operation does not count among those by which the caller is ahead of the device.
   void continue_operation() noexcept { continues_ = true; }
 
@@ -411,6 +422,16 @@ class nccl_engine {
   void expect_no_abort(caller who) {
     auto const peer = aborts_ ? aborts_->aborted_rank() : -1;
     if (peer >= 0) blame_peer(who, "rank " + std::to_string(peer) + " has aborted");
+  }
+  //! Checks another communicator's wait for a stream on which this one's kernels run.
+  void check_wait(caller who, std::chrono::steady_clock::duration waited) {
+    if (is_closed()) return;
+    check();
+    if (auto const timeout = device_timeout(); waited > timeout) {
+      blame_peer(name(who.operation),
+                 concat({"this rank's GPU, or one that it waits for, made no progress within ",
+                         timeout.count(), " ms"}));
+    }
   }
   void check_watched(caller who) try {
     for (auto const& each : watched_) {

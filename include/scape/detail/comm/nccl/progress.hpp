@@ -8,6 +8,7 @@
 
 #include <algorithm>
 #include <array>
+#include <atomic>
 #include <cstddef>
 
 #include <scape/context/cuda.hpp>
@@ -50,8 +51,7 @@ class nccl_progress {
 
  private:
   std::array<cuda_event, 16> recent_;
-  std::size_t started_ = 0;
-  std::size_t startup_ends_ = 0;
+  std::atomic<std::size_t> started_ = 0, startup_ends_ = 0;  // Any thread may call in_startup().
   unsigned used_kinds_ = 0;
 };
 

@@ -16,14 +16,16 @@ target_compile_definitions(scape_compat_test INTERFACE SCAPE_NO_DEPRECATION_WARN
 if(SCAPE_SANITIZE STREQUAL thread)
   set(subset tsan)
   set(sanitized sparse_collectives threads checkpoint lagged_mask_allgather sparse_optimizer
-      bounded_staleness two_levels buckets delay regroup damping boost compat_communicators compat_collectives)
+      bounded_staleness two_levels buckets delay regroup damping boost checkpoint_sites micro_batches
+      compat_communicators compat_collectives)
 elseif(SCAPE_SANITIZE)
   set(subset asan)
   set(sanitized sparse_collectives collective_errors moment_rebuild released_checkpoints
       compat_communicators compat_collectives compat_views thread_limits checkpoint
       checkpoint_directory checkpoint_faults float16 lagged_mask_allgather layout mask_code
       own_communicator packed_bitmask partitioned_topk_mask sparse_optimizer bounded_staleness
-      threads two_levels wire workspace xxh64 buckets checkpoint_geometry resharding delay regroup damping boost)
+      threads two_levels wire workspace xxh64 buckets checkpoint_geometry resharding delay regroup damping boost
+      checkpoint_sites micro_batches)
 endif()
 if(NOT SCAPE_TEST_ALL)
   list(FILTER sanitized EXCLUDE REGEX ^compat_)

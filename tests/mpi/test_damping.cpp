@@ -3,5 +3,6 @@
 
 #include "cases/boost.hpp"
 #include "cases/damping.hpp"
+#include "cases/micro_batches.hpp"
 #include "cases/shares.hpp"
 #include "cases/warm_up.hpp"

@@ -8,6 +8,7 @@
 #include "cases/damped_passes.hpp"
 #include "cases/damping.hpp"
 #include "cases/message_memory.hpp"
+#include "cases/micro_batches.hpp"
 #include "cases/shares.hpp"
 #include "cases/warm_up.hpp"
 #include "support/raises.hpp"

@@ -10,6 +10,7 @@
 #include <nanobind/stl/vector.h>
 
 #include "channels.hpp"
+#include "division.hpp"
 #include "optimizer.hpp"
 #include "reshard.hpp"
 
@@ -302,6 +303,7 @@ NB_MODULE(_core, m) {
   bind_resharding(m);
   bind_regrouping(m);
   bind_channels(m);
+  bind_division(m);
 #if SCAPE_CUDA
   m.def("flag_nonfinite", &flag_nonfinite);
   m.def("relax_capture_mode", &relax_capture_mode);

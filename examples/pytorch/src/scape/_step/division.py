@@ -2,42 +2,29 @@
 """Divides a step's micro-batches among the replicas by their speeds.
 
 Each replica's time per micro-batch travels in the StepAgreement. All ranks derive a step's division
-from the times of the step LAG steps before it, so they agree without a further message.
+from the times of the step LAG steps before it, so they agree without a further message. The
+arithmetic is the C++ library's, in detail/base/division.hpp.
 """
 
 from __future__ import annotations
 
-import heapq
-import math
-import statistics
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
 
+from .. import _core
 from .stopwatch import Stopwatch
 
-# A delayed step's times arrive during the next step. One more step lets the host read them without
-# waiting for the work that it has just enqueued.
-LAG = 3
-# A replica without micro-batches gets one now and then, which shows whether it has become faster.
-# It gets the first after FIRST_PROBE steps, and then ever fewer, until they cost this much time.
-FIRST_PROBE, PROBE_COST = 4, 0.02
+LAG: int = _core.DIVISION_LAG
 _SHORTEST, _LONGEST = 2.0**-20, 65504.0  # The times travel as float16 seconds.
 
 
 def divide(total: int, speeds: Sequence[float], least: Sequence[int] = ()) -> list[int]:
     """Returns how many of `total` equal tasks each worker takes, so that the last one finishes as
     early as possible. Worker i takes at least `least[i]`. Ties go to the lower index."""
-    counts = [*least] or [0] * len(speeds)
-    ends = [((counts[i] + 1) / speed, i) for i, speed in enumerate(speeds) if speed > 0]
-    heapq.heapify(ends)
-    for _ in range(total - sum(counts)):
-        i = ends[0][1]
-        counts[i] += 1
-        heapq.heapreplace(ends, ((counts[i] + 1) / speeds[i], i))
-    return counts
+    return [*_core.BatchDivider().by_speeds(total, [*map(float, speeds)], [*least])]
 
 
 class Shares(NamedTuple):
@@ -65,14 +52,6 @@ class Shares(NamedTuple):
         return next((rank for rank, share in enumerate(self.among(size)) if share), 0)
 
 
-def _is_probed(idle_steps: int, seconds: float, step_seconds: float) -> bool:
-    """Whether a replica that has had no micro-batch for some steps gets one in this step."""
-    if idle_steps < FIRST_PROBE:
-        return False
-    affordable = max(math.ceil((seconds / step_seconds - 1) / PROBE_COST), FIRST_PROBE)
-    return idle_steps % min(affordable, 1 << (idle_steps.bit_length() - 1)) == 0
-
-
 class _Posted(NamedTuple):
     """The replicas' times of one step, on the host once `copied` has happened."""
 
@@ -97,10 +76,7 @@ class Pace:
         self._step = 0
         self._posted: list[_Posted | None] = [None] * (LAG + 1)
         self._seconds: list[float] = []
-        # For how many steps each unit has been too slow for a micro-batch: until the last step, and
-        # until the next one.
-        self._idle: list[int] = []
-        self._next_idle: list[int] = []
+        self._divider = _core.BatchDivider()
 
     def counts(self, total: int, replicas: int, width: int) -> list[int]:
         """Divides `total` micro-batches among the units of `width` consecutive replicas, for the
@@ -111,22 +87,13 @@ class Pace:
                 posted.copied.synchronize()
             self._seconds = posted.seconds.tolist()
         seconds = [max(self._seconds[i : i + width], default=0) for i in range(0, replicas, width)]
-        typical = statistics.median([x for x in seconds if x > 0] or [1])
-        seconds = [x if x > 0 else typical for x in seconds]
-        speeds = [1 / x for x in seconds]
-        best, idle = divide(total, speeds), self._idle or [0] * len(seconds)
-        self._next_idle = [0 if count else steps + 1 for count, steps in zip(best, idle)]
-        step_seconds = max(count * x for count, x in zip(best, seconds))
-        least = [0] * len(seconds)
-        due = (i for i, x in enumerate(seconds) if _is_probed(self._next_idle[i], x, step_seconds))
-        for i, _ in zip(due, range(total)):
-            least[i] = 1
-        return divide(total, speeds, least) if any(least) else best
+        return [*self._divider.by_times(total, seconds)]
 
     def begin_step(self, rank: int, size: int) -> tuple[int, bytearray]:
         """Returns the step's number for post(), and its StepAgreement.times. Those are zeros but
         for this replica's time, so that a bytewise maximum gathers them."""
-        self._step, self._idle = self._step + 1, self._next_idle
+        self._step += 1
+        self._divider.count_step()
         times = bytearray(2 * size)
         if seconds := self.stopwatch.seconds():
             struct.pack_into("=e", times, 2 * rank, min(max(seconds, _SHORTEST), _LONGEST))

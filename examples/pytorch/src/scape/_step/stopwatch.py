@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-WINDOW = 3  # The estimate is the median of so many steps, so one slow step does not change it.
+from .. import _core
 
 # A reading of the host's clock in seconds, or a CUDA event.
 Mark = Any
@@ -21,8 +21,7 @@ class Stopwatch:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._unread: deque[Sequence[Mark]] = deque()
-        self._steps: deque[float] = deque(maxlen=WINDOW)
-        self._estimate = 0.0
+        self._typical = _core.TypicalTime()
 
     def mark(self, waited: float = 0) -> Mark:
         """Returns the present point in the device's work. On the CPU it leaves out the `waited`
@@ -38,8 +37,7 @@ class Stopwatch:
         if len(marks) > 1:
             self._unread.append(marks)
         elif self.seconds():
-            # This rank has no work, so it gets few new times. A single fast one must suffice.
-            self._steps = deque([self._estimate], WINDOW)
+            self._typical.skip()
 
     def seconds(self) -> float:
         """Returns the typical time of a micro-batch, from the steps that the device has finished.
@@ -48,9 +46,7 @@ class Stopwatch:
         while self._unread and (not on_gpu or all(mark.query() for mark in self._unread[0])):
             marks = self._unread.popleft()
             pairs = zip(marks, marks[1:])
-            self._steps.append(
+            self._typical.add(
                 median_low(a.elapsed_time(b) / 1e3 if on_gpu else b - a for a, b in pairs)
             )
-            if len(self._steps) > 1:
-                self._estimate = median_low(self._steps)
-        return self._estimate
+        return float(self._typical.seconds())

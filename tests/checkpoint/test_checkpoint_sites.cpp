@@ -242,11 +242,29 @@ TEST_CASE("sites resume together from the latest step that any of them has") {
     d.run("aab", 0, [](member& m) {
       auto const loaded = m.load().value();
       CHECK(loaded.set.step == 5);
-      CHECK(loaded.passed_over.find("later run at step 4") != std::string::npos);
+      CHECK(loaded.passed_over.find("run of its own at step 4") != std::string::npos);
     });
     CHECK(warning_log::count("superseded") == 1);
     CHECK(d.steps('a', "superseded") == step_list{4});
     d.run("a", 0, [](member& m) { CHECK(m.resume() == 5); });
+  }
+  SUBCASE("both sites have gone on alone") {
+    int restarts = 0;  // They give the runs of site b equal or higher numbers than that of site a.
+    SUBCASE("equally often") {}
+    SUBCASE("and one has restarted again") { restarts = 1; }
+    d.run("aa", 2, [](member& m) {
+      CHECK(m.resume() == 2);
+      m.save_at(4);
+    });
+    if (restarts > 0) {
+      d.run("bb", 2, [](member& m) {
+        m.resume();
+        m.save_at(6);
+      });
+    }
+    d.run("aabb", 2, [&](member& m) { CHECK(m.resume() == 5 + restarts); });
+    CHECK(warning_log::count("superseded") == 1);
+    CHECK(d.steps('a', "superseded") == step_list{4});
   }
   SUBCASE("a rollback deletes later sets at every site") {
     d.run("abc", 0, [](member& m) { CHECK(m.load(4).value().set.step == 2); });

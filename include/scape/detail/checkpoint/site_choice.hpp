@@ -94,12 +94,12 @@ class site_choice {
            " ranks");
     }
     for (auto const& [site, sets] : untried_) {
-      if (sets.empty() || sets.back() < result.set) continue;
-      note("the site of rank " + std::to_string(site) + " has a later run at step " +
+      if (sets.empty() || !is_other_branch(site, sets.back(), result.set)) continue;
+      note("the site of rank " + std::to_string(site) + " has a run of its own at step " +
            std::to_string(sets.back().step) + ", which is moved to its subfolder 'superseded'");
       if (site != sites_->site()) continue;
       for (auto const& set : sets) {
-        if (result.set < set) set_aside(set);
+        if (result.set < set || set.id == sets.back().id) set_aside(set);
       }
     }
     if (sites_->who().rank != 0 || result.passed_over.empty()) return;
@@ -115,6 +115,17 @@ class site_choice {
       if (!folder.second.empty()) sets.push_back(folder.second.back());
     }
     return sets;
+  }
+
+  //! Returns whether a site's newest set may be of a training that has gone on apart from `loaded`.
+  //! A predecessor of `loaded` has a lower run number, and was saved with the other sites.
+  [[nodiscard]] bool is_other_branch(int site, checkpoint_set const& newest,
+                                     checkpoint_set const& loaded) const {
+    if (loaded < newest) return true;
+    bool const had_loaded = std::ranges::any_of(
+        files_, [&](site_file const& file) { return file.site == site && file.set == loaded; });
+    if (had_loaded || newest.id == loaded.id) return false;
+    return newest.run == loaded.run || newest.ranks <= sites_->size_of(site);
   }
 
   //! Moves this rank's share of a set out of the folder, where it would hide the loaded set from a

@@ -87,7 +87,10 @@ class site_folders {
   [[nodiscard]] caller in_site() const {
     auto const first = site_of_.begin();
     return {net_.who.operation, static_cast<int>(std::count(first, first + net_.who.rank, site())),
-            static_cast<int>(std::ranges::count(site_of_, site()))};
+            size_of(site())};
+  }
+  [[nodiscard]] int size_of(int a_site) const {
+    return static_cast<int>(std::ranges::count(site_of_, a_site));
   }
 
   //! Collective. Completes the set `now` at every site, after each rank has written its own file.

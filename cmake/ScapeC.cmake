@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-# scape::c_mpi and scape::c_nccl: static libraries that compile the C interface's one source file in
-# the user's build. A library is built only if a target links it.
+# scape::c_staged, c_nccl, c_host and c_mpi: static libraries that compile the C interface's one
+# source file in the user's build. A library is built only if a target links it.
 
-function(_scape_add_c_library backend language extension)
+# `headers` is scape's target for the backend. Further arguments are the libraries that scape.h needs.
+function(_scape_add_c_library backend language extension headers)
   set(library scape_c_${backend})
   set(source ${CMAKE_CURRENT_BINARY_DIR}/${library}.${extension})
   file(CONFIGURE OUTPUT ${source} CONTENT "#include <scape/scape.cpp>\n")
@@ -12,7 +13,7 @@ function(_scape_add_c_library backend language extension)
   string(TOUPPER ${library} macro)
   target_compile_definitions(${library} PUBLIC ${macro})
   # The trainer gets scape's include folder, but not its C++20 requirement.
-  target_link_libraries(${library} PUBLIC ${ARGN} PRIVATE scape::${backend})
+  target_link_libraries(${library} PUBLIC ${ARGN} PRIVATE ${headers})
   target_include_directories(${library} INTERFACE
     $<TARGET_PROPERTY:scape::scape,INTERFACE_INCLUDE_DIRECTORIES>)
 
@@ -30,9 +31,28 @@ function(_scape_add_c_library backend language extension)
   endforeach()
 endfunction()
 
+function(_scape_add_c_transports library)
+  if(TARGET scape::gloo)
+    target_compile_definitions(${library} PUBLIC SCAPE_C_WITH_GLOO)
+    target_link_libraries(${library} PRIVATE scape::gloo)
+  endif()
+  if(TARGET scape::mpi)
+    target_compile_definitions(${library} PUBLIC SCAPE_C_WITH_MPI)
+    target_link_libraries(${library} PUBLIC MPI::MPI_CXX)
+  endif()
+endfunction()
+
 if(TARGET scape::mpi AND NOT TARGET scape::c_mpi)
-  _scape_add_c_library(mpi CXX cpp MPI::MPI_CXX)
+  _scape_add_c_library(mpi CXX cpp scape::mpi MPI::MPI_CXX)
 endif()
 if(TARGET scape::nccl AND CMAKE_CUDA_COMPILER_LOADED AND NOT TARGET scape::c_nccl)
-  _scape_add_c_library(nccl CUDA cu CUDA::toolkit NCCL::NCCL)
+  _scape_add_c_library(nccl CUDA cu scape::nccl CUDA::toolkit NCCL::NCCL)
+endif()
+if(TARGET scape::nccl AND CMAKE_CUDA_COMPILER_LOADED AND NOT TARGET scape::c_staged)
+  _scape_add_c_library(staged CUDA cu scape::nccl CUDA::toolkit)
+  _scape_add_c_transports(scape_c_staged)
+endif()
+if(UNIX AND NOT TARGET scape::c_host)
+  _scape_add_c_library(host CXX cpp scape::scape)
+  _scape_add_c_transports(scape_c_host)
 endif()

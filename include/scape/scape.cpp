@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! @file
-//! Defines the functions of scape.h. Compile it once per program as C++20: with SCAPE_C_MPI, or as
-//! CUDA with SCAPE_C_NCCL. The CMake targets scape::c_mpi and scape::c_nccl do that.
+//! Defines the functions of scape.h. Compile it once per program as C++20, or for GPUs as CUDA,
+//! with the macros that scape.h names. The CMake targets scape::c_* do that.
 
 #ifndef SCAPE_NO_DEPRECATED
 #define SCAPE_NO_DEPRECATED
@@ -16,13 +16,22 @@
 #include <span>
 #include <string>
 #include <utility>
+#include <variant>
 #include <vector>
 
-#ifdef SCAPE_C_NCCL
-#include <scape/hierarchy/nccl.hpp>
-#include <scape/optim/hierarchical_optimizer.cuh>
-#include <scape/optim/make_optimizer.cuh>
+#if defined(SCAPE_C_STAGED)
+#include <scape/detail/c/backend_staged.cuh>
+#elif defined(SCAPE_C_NCCL)
+#include <scape/detail/c/backend_nccl.cuh>
+#elif defined(SCAPE_C_HOST)
+#include <scape/detail/c/backend_host.hpp>
 #else
+#include <scape/detail/c/backend_mpi.hpp>
+#endif
+#ifdef SCAPE_C_WITH_GLOO
+#include <scape/comm/gloo.hpp>
+#endif
+#ifdef SCAPE_C_WITH_MPI
 #include <scape/hierarchy/mpi.hpp>
 #endif
 #include <scape/detail/c/rank_optimizer.hpp>
@@ -30,100 +39,16 @@
 #include <scape/detail/c/status.hpp>
 #include <scape/detail/c/structs.hpp>
 #include <scape/detail/c/tensors.hpp>
+#include <scape/detail/c/transport_adapter.hpp>
+#include <scape/regroup.hpp>
 
 namespace scape::detail::c {
 
-#ifdef SCAPE_C_NCCL
-
-//! The trainer's communicator, and where the optimizer computes.
-struct backend {
-  using context_type = cuda_context;
-
-  backend(caller op, scape_settings const& s, ncclComm_t job, cudaStream_t stream)
-      : comm(required(op, job, "comm")),
-        options{.deadline = timeout_of(op, "timeout_seconds", s.timeout_seconds),
-                .preconnect = true},
-        ctx(stream, {}) {
-    expect(s.threads == 1, op, "threads applies only to MPI; leave it at 1");
-    if (auto const seconds = s.startup_timeout_seconds; seconds != 0)
-      options.startup_deadline = timeout_of(op, "startup_timeout_seconds", seconds);
-    // The stream may still be writing the weights and moments that are about to be read.
-    if (s.adamw_steps > 0) runtime<cuda_context>::finish(op, ctx);
-  }
-  //! Returns the base class, so that flat and hierarchical optimizers share their compiled code.
-  [[nodiscard]] nccl_communicator connect() const { return nccl_communicator_ref(comm, options); }
-  //! Collective. Unlike connect(), it does not make NCCL connect all pairs of ranks.
-  [[nodiscard]] std::vector<node_claim> gather(caller op, node_claim own) const {
-    nccl_communicator_ref all(comm, {options.deadline, options.startup_deadline});
-    return gather_claims({op.operation, all.rank(), all.size()}, all, own);
-  }
-  [[nodiscard]] cudaStream_t where() const noexcept { return ctx.stream; }
-
-  ncclComm_t comm;
-  nccl_options options;
-  cuda_context ctx;
-};
-
-#else
-
-//! The trainer's communicator, and where the optimizer computes.
-struct backend {
-  using context_type = host_context;
-
-  backend(caller op, scape_settings const& s, MPI_Comm job)
-      : comm(job),
-        options{.deadline = timeout_of(op, "timeout_seconds", s.timeout_seconds)},
-        pool(s.threads == 1 ? nullptr : std::make_unique<host_pool>(s.threads)) {
-    expect(s.startup_timeout_seconds == 0, op,
-           "startup_timeout_seconds applies only to NCCL; raise timeout_seconds instead");
-  }
-  [[nodiscard]] mpi_communicator connect() const { return mpi_communicator(comm, options); }
-  //! Collective.
-  [[nodiscard]] std::vector<node_claim> gather(caller, node_claim own) const {
-    auto all = connect();
-    return scape::gather(ctx, all, own);
-  }
-  [[nodiscard]] host_pool* where() const noexcept { return pool.get(); }
-
-  MPI_Comm comm;
-  mpi_options options;
-  std::unique_ptr<host_pool> pool;
-  host_context ctx;
-};
-
-//! Makes MPI_Finalize wait for the delayed step of an optimizer that was not destroyed, whose
-//! thread would otherwise crash. MPI deletes the attributes of MPI_COMM_SELF before anything else.
-class finalize_guard {
- public:
-  finalize_guard(caller op, rank_optimizer& optimizer) {
-    check_mpi(MPI_Comm_create_keyval(MPI_COMM_NULL_COPY_FN, wait, &key_, nullptr), op,
-              "MPI_Comm_create_keyval");
-    check_mpi(MPI_Comm_set_attr(MPI_COMM_SELF, key_, &optimizer), op, "MPI_Comm_set_attr");
-  }
-  finalize_guard(finalize_guard const&) = delete;
-  finalize_guard& operator=(finalize_guard const&) = delete;
-  ~finalize_guard() {
-    if (mpi_finalized()) return;
-    MPI_Comm_delete_attr(MPI_COMM_SELF, key_);
-    MPI_Comm_free_keyval(&key_);
-  }
-
- private:
-  static int wait(MPI_Comm, int, void* optimizer, void*) noexcept {
-    try {
-      static_cast<rank_optimizer*>(optimizer)->wait_for_masks();
-    } catch (...) {  // NOLINT(bugprone-empty-catch): a failed step has ended too
-    }
-    return MPI_SUCCESS;
-  }
-
-  int key_ = MPI_KEYVAL_INVALID;
-};
-
-#endif
+using flat_ranks = decltype(std::declval<backend&>().connect());
+using node_ranks = decltype(std::declval<backend&>().nodes(0));
 
 //! Collective. Connects the ranks, as nodes if the settings ask for that.
-static std::unique_ptr<rank_optimizer> make_rank_optimizer(caller op, backend const& job,
+static std::unique_ptr<rank_optimizer> make_rank_optimizer(caller op, backend& job,
                                                            description model,
                                                            scape_settings const& settings) {
   auto const over = [&]<class Ranks>(Ranks ranks) -> std::unique_ptr<rank_optimizer> {
@@ -137,10 +62,10 @@ static std::unique_ptr<rank_optimizer> make_rank_optimizer(caller op, backend co
                  settings.ranks_per_node, "give all ranks the same value");
   }
   if (settings.ranks_per_node != 1) {
-    auto nodes = make_hierarchy(job.comm, settings.ranks_per_node, job.options);
+    auto nodes = job.nodes(settings.ranks_per_node);
     // With one rank per machine, the flat optimizer saves a copy of the gradient.
     if (nodes.ranks_per_node() > 1) return over(std::move(nodes));
-    model.options.bfloat16_node_sums = false;
+    model.options.bfloat16_node_sums = model.options.overlap_node_sums = false;
   }
   return over(job.connect());
 }
@@ -150,14 +75,29 @@ class layered_optimizer {
  public:
   layered_optimizer(caller op, backend job, description model,
                     std::span<scape_tensor const> tensors, scape_settings const& settings)
-      : job_(std::move(job)), stacks_(check_tensors(op, job_.ctx, tensors, settings)) {
+      : job_(std::move(job)),
+        stacks_(check_tensors(op, job_.ctx, tensors, settings)),
+        dtype_(settings.dtype) {
     append_spans(model, tensors, stacks_);
     expect_valid_options(op, model);
     received_.resize(model.spans.size());
+    weights_ = model.weights;
     optimizer_ = make_rank_optimizer(op, job_, std::move(model), settings);
   }
 
   [[nodiscard]] rank_optimizer& optimizer() const noexcept { return *optimizer_; }
+
+  void abort(std::string const& why) {
+    optimizer_->abort(why);
+    job_.abort(why);
+  }
+
+  [[nodiscard]] micro_batch next_micro_batch(std::int64_t total) {
+    auto const next = optimizer_->next_micro_batch(total);
+    has_no_batch_ = !next && !has_batch_;
+    has_batch_ = next.has_value();
+    return next.value_or(micro_batch{.index = -1});
+  }
 
   //! Checks all layers before it adds one, so that a refused call has no effect.
   void add_gradient(caller op, std::size_t tensor, int layer, void const* gradient,
@@ -189,7 +129,7 @@ class layered_optimizer {
     expect(!(learning_rate < 0), op, "the learning rate is negative");
     for (auto const& stack : stacks_) {
       for (std::size_t layer = 0; layer < stack.spans.size(); ++layer) {
-        expect(received_[stack.spans[layer]] != gradients::none, op, [&] {
+        expect(has_no_batch_ || received_[stack.spans[layer]] != gradients::none, op, [&] {
           return concat({"layer ", std::to_string(layer), " of tensor '", stack.name,
                          "' has no gradient in this step; call scape_add_gradient first, with a ",
                          "length of 0 if it is unused"});
@@ -198,6 +138,7 @@ class layered_optimizer {
     }
     optimizer_->finish_step(learning_rate);
     std::ranges::fill(received_, gradients::none);
+    has_batch_ = has_no_batch_ = false;
   }
 
   [[nodiscard]] std::int64_t load(caller op, char const* folder) {
@@ -206,6 +147,42 @@ class layered_optimizer {
         "gradients were added; finish the step first, or after a failure create a new optimizer");
     return optimizer_->load(required(op, folder, "folder"));
   }
+
+  //! See scape_regroup(). This object is `members`, and so one of `next` and `last`.
+  template <class Real>
+  [[nodiscard]] std::int64_t regroup(caller op, layered_optimizer* next, layered_optimizer* last) {
+    using flat = typed_optimizer<Real, flat_ranks>;
+    using nodes = typed_optimizer<Real, node_ranks>;
+    auto const typed = [&](layered_optimizer* each) -> std::variant<flat*, nodes*> {
+      auto* const erased = each == nullptr ? nullptr : each->optimizer_.get();
+      if (auto* const found = dynamic_cast<nodes*>(erased)) return found;
+      auto* const found = dynamic_cast<flat*>(erased);
+      expect(found != nullptr || erased == nullptr, op, "next and last differ in dtype");
+      return found;
+    };
+    auto const to = typed(next), from = typed(last);
+    if (next != nullptr && last != nullptr) {
+      expect(next->weights_ == last->weights_, op, "next and last must have the same weights");
+      if constexpr (!std::is_same_v<backend::context_type, host_context>)
+        expect(next->job_.where() == last->job_.where(), op, "next and last differ in stream");
+    }
+    auto const move_over = [&](flat_ranks& all) {
+      return std::visit(
+          [&](auto* newer, auto* older) {
+            auto const run = [&](auto& own) {
+              return scape::regroup(own.optimizer().context(), all,
+                                    newer ? &newer->optimizer() : nullptr,
+                                    older ? &older->optimizer() : nullptr, own.weights());
+            };
+            return (newer != nullptr ? run(*newer) : run(*older)).step;
+          },
+          to, from);
+    };
+    if (auto* const own = dynamic_cast<flat*>(optimizer_.get())) return move_over(own->ranks());
+    auto all = job_.connect();
+    return move_over(all);
+  }
+  [[nodiscard]] scape_format dtype() const noexcept { return dtype_; }
 
  private:
   //! Which of a span's gradients have been added in the current step.
@@ -228,7 +205,12 @@ class layered_optimizer {
 
   backend job_;
   std::vector<stacked_tensor> stacks_;
-  std::vector<gradients> received_;  // One entry per span.
+  scape_format dtype_;
+  // These two have one entry per span.
+  std::vector<gradients> received_;
+  std::vector<void*> weights_;
+  // Whether next_micro_batch() has just returned one, and whether it had none for this step.
+  bool has_batch_ = false, has_no_batch_ = false;
   std::unique_ptr<rank_optimizer> optimizer_;
 };
 
@@ -246,18 +228,30 @@ namespace {
 using scape::detail::caller;
 using namespace scape::detail::c;
 
-//! `handles` are the communicator, and for NCCL the stream.
-template <class... Handles>
+//! Returns what the backend takes for one of the trainer's handles.
+template <class Handle>
+Handle adopt(caller, Handle handle) {
+  return handle;
+}
+[[maybe_unused]] transport_communicator adopt(caller op, scape_transport const* transport) {
+  return {op, transport};
+}
+
+//! `job` is the communicator or the transport. On GPUs, the stream follows.
+template <class Job, class... Stream>
 scape_status create(scape_optimizer** optimizer, scape_tensor const* tensors, std::size_t count,
-                    scape_settings const* settings, Handles... handles) noexcept {
+                    scape_settings const* settings, Job job, Stream... stream) noexcept {
   return status_of([&] {
     caller const op = "create";
-    *required(op, optimizer, "optimizer") = nullptr;
+    if (optimizer != nullptr) *optimizer = nullptr;
+    auto ranks = adopt(op, job);  // It comes first, so that any failure destroys a transport.
+    required(op, optimizer, "optimizer");
     auto const s = read_settings(op, settings);
     auto model = describe(op, s);
     auto const list = read_tensors(op, tensors, count);
     // NOLINTNEXTLINE(bugprone-unhandled-exception-at-new): status_of() catches it
-    *optimizer = new scape_optimizer(op, backend(op, s, handles...), std::move(model), list, s);
+    *optimizer = new scape_optimizer(op, backend(op, s, std::move(ranks), stream...),
+                                     std::move(model), list, s);
   });
 }
 
@@ -267,7 +261,7 @@ template <class F>
 scape_status call(caller op, scape_optimizer* optimizer, F const& f) noexcept {
   auto const status = status_of([&] { f(op, *required(op, optimizer, "optimizer")); });
   if (optimizer != nullptr && (status == SCAPE_LOST_PEER || status == SCAPE_FAILED))
-    status_of([&] { optimizer->optimizer().abort(last_error.data()); });
+    status_of([&] { optimizer->abort(last_error.data()); });
   return status;
 }
 
@@ -290,7 +284,49 @@ scape_status scape_init_tensor(scape_tensor* tensor, size_t size, char const* na
   return status_of([&] { write_struct("init_tensor", tensor, size, "tensor", defaults); });
 }
 
-#ifdef SCAPE_C_NCCL
+#ifdef SCAPE_C_WITH_GLOO
+scape_status scape_connect_gloo(scape_transport* transport, char const* address, int rank,
+                                int ranks, scape_settings const* settings) {
+  return status_of([&] {
+    caller const op = "connect_gloo";
+    auto const options = timeouts_of<scape::gloo_options>(op, read_settings(op, settings));
+    *required(op, transport, "transport") = {};
+    *transport = transport_over(
+        scape::gloo_communicator(required(op, address, "address"), rank, ranks, options),
+        [](scape::gloo_communicator& job, int color, int key) { return job.split(color, key); });
+  });
+}
+#endif
+#ifdef SCAPE_C_WITH_MPI
+scape_status scape_connect_mpi(scape_transport* transport, MPI_Comm comm,
+                               scape_settings const* settings) {
+  return status_of([&] {
+    caller const op = "connect_mpi";
+    scape::mpi_options const options{
+        .deadline = timeout_of(op, "timeout_seconds", read_settings(op, settings).timeout_seconds)};
+    *required(op, transport, "transport") = {};
+    scape::mpi_communicator all(comm, options);
+    static_cast<void>(scape::detail::comm_lock::of(op, all));  // It checks MPI's thread level.
+    *transport = transport_over(std::move(all), [=](auto& job, int color, int key) {
+      return scape::detail::mpi_split(op, job.native_handle(), color, key, options);
+    });
+  });
+}
+#endif
+
+#if defined(SCAPE_C_STAGED)
+scape_status scape_create_staged(scape_optimizer** optimizer, scape_transport const* transport,
+                                 cudaStream_t stream, scape_tensor const* tensors, size_t count,
+                                 scape_settings const* settings) {
+  return create(optimizer, tensors, count, settings, transport, stream);
+}
+#elif defined(SCAPE_C_HOST)
+scape_status scape_create_host(scape_optimizer** optimizer, scape_transport const* transport,
+                               scape_tensor const* tensors, size_t count,
+                               scape_settings const* settings) {
+  return create(optimizer, tensors, count, settings, transport);
+}
+#elif defined(SCAPE_C_NCCL)
 scape_status scape_create_nccl(scape_optimizer** optimizer, ncclComm_t comm, cudaStream_t stream,
                                scape_tensor const* tensors, size_t count,
                                scape_settings const* settings) {
@@ -311,6 +347,35 @@ scape_status scape_add_gradient(scape_optimizer* optimizer, size_t tensor, int l
   return call("add_gradient", optimizer, [&](caller op, auto& self) {
     self.add_gradient(op, tensor, layer, gradient, length, last);
   });
+}
+
+scape_status scape_next_micro_batch(scape_optimizer* optimizer, int64_t total, int64_t* index,
+                                    bool* last) {
+  return call("next_micro_batch", optimizer, [&](caller op, auto& self) {
+    required(op, index, "index");
+    required(op, last, "last");
+    auto const next = self.next_micro_batch(total);
+    *index = next.index;
+    *last = next.last;
+  });
+}
+
+scape_status scape_regroup(scape_optimizer* next, scape_optimizer* last, scape_optimizer* members,
+                           int64_t* step) {
+  caller const op = "regroup";
+  auto const refusal = status_of([&] {
+    required(op, step, "step");
+    scape::detail::expect(members != nullptr && (members == next) != (members == last), op,
+                          "members must be one of next and last, which must differ");
+  });
+  if (refusal != SCAPE_OK) return refusal;
+  auto const status = call(op, members, [&](caller, layered_optimizer& self) {
+    *step = self.dtype() == SCAPE_FLOAT32 ? self.regroup<float>(op, next, last)
+                                          : self.regroup<scape::bfloat16>(op, next, last);
+  });
+  if (next != nullptr && (status == SCAPE_LOST_PEER || status == SCAPE_FAILED))
+    status_of([&] { next->abort(last_error.data()); });
+  return status;
 }
 
 scape_status scape_set_shares(scape_optimizer* optimizer, double const* shares, size_t count) {

@@ -4,24 +4,38 @@
 //! @file
 //! The C interface: a sparse AdamW for trainers in C99, or in any version of C++.
 //!
-//! Link the CMake target scape::c_mpi or scape::c_nccl. Without CMake, compile scape.cpp, which is
-//! beside this header, and define SCAPE_C_MPI or SCAPE_C_NCCL for it and for your trainer.
+//! Link the CMake target of one backend. Without CMake, compile scape.cpp, which is beside this
+//! header, and define the backend's macro for it and for your trainer.
 //!
-//! Every rank has one optimizer, uses it from one thread at a time, and makes the same calls. With
-//! NCCL, weights and gradients are in device memory, and the communicator's device must be current.
+//!     scape::c_staged  SCAPE_C_STAGED  GPUs: NCCL within a node, a scape_transport between nodes
+//!     scape::c_nccl    SCAPE_C_NCCL    GPUs, over NCCL
+//!     scape::c_host    SCAPE_C_HOST    CPUs, over a scape_transport
+//!     scape::c_mpi     SCAPE_C_MPI     CPUs, over MPI
+//!
+//! SCAPE_C_WITH_GLOO and SCAPE_C_WITH_MPI add the transports over those libraries. CMake defines
+//! them if it has the targets scape::gloo and scape::mpi.
+//!
+//! Every rank has one optimizer, uses it from one thread at a time, and makes the same calls. On
+//! GPUs, weights and gradients are in device memory, and the rank's device must be current.
 //! No exception leaves these functions. Warnings go to stderr, and change no status.
 
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
-#if defined(SCAPE_C_MPI) == defined(SCAPE_C_NCCL)
+#if defined(SCAPE_C_STAGED) + defined(SCAPE_C_NCCL) + defined(SCAPE_C_HOST) + \
+        defined(SCAPE_C_MPI) !=                                               \
+    1
 #error \
-    "scape.h needs one backend: link scape::c_mpi or scape::c_nccl, or define SCAPE_C_MPI or SCAPE_C_NCCL"
-#elif defined(SCAPE_C_NCCL)
+    "scape.h needs one backend: link a target scape::c_*, or define SCAPE_C_STAGED, SCAPE_C_NCCL, SCAPE_C_HOST or SCAPE_C_MPI"
+#endif
+#if defined(SCAPE_C_STAGED) || defined(SCAPE_C_NCCL)
 #include <cuda_runtime_api.h>
+#endif
+#if defined(SCAPE_C_NCCL)
 #include <nccl.h>
-#else
+#endif
+#if defined(SCAPE_C_MPI) || defined(SCAPE_C_WITH_MPI)
 #include <mpi.h>
 #endif
 
@@ -34,10 +48,8 @@ typedef enum {
   SCAPE_OK,
   SCAPE_BAD_ARGUMENT,    //!< An argument or the order of calls is wrong. The call had no effect.
   SCAPE_BAD_CHECKPOINT,  //!< A checkpoint cannot be written or used. The call had no effect.
-  //! Another rank failed or timed out. Restart the job from a checkpoint. With nodes over NCCL, the
-  //! weights may now be corrupt, also after SCAPE_FAILED; scape_save() writes only sound ones.
-  SCAPE_LOST_PEER,
-  SCAPE_FAILED  //!< MPI, NCCL or CUDA failed, or memory ran out. Restart the job.
+  SCAPE_LOST_PEER,  //!< Another rank failed or timed out. Regroup, or save and restart the job.
+  SCAPE_FAILED      //!< MPI, NCCL or CUDA failed, or memory ran out. Restart the job.
 } scape_status;
 
 //! Number formats. The last three are block-scaled, and exist only on the wire.
@@ -121,12 +133,12 @@ typedef struct {
   //! Above 1, so many consecutive ranks form a node, which syncs densely. Only the sync between
   //! nodes is then sparse. With SCAPE_DETECT_NODES, the ranks of each machine form a node.
   int ranks_per_node;
-  int threads;  //!< MPI only: the number of threads that add gradients and update the weights.
+  int threads;  //!< CPUs only: the number of threads that add gradients and update the weights.
 
   //! How long a rank waits for its peers. It must exceed one forward and backward pass.
   double timeout_seconds;
-  //! NCCL only: the timeout for connecting and for the first step. 0 derives it from the timeout
-  //! above, as scape::nccl_options does.
+  //! The timeout for connecting over Gloo or NCCL, and for NCCL's first step. 0 takes the default
+  //! of scape::gloo_options or scape::nccl_options.
   double startup_timeout_seconds;
 
   //! Lets scape_load() continue, with a warning, if a matrix's rows and columns are swapped.
@@ -134,6 +146,17 @@ typedef struct {
   //! With nodes: a rank adds up its gradients in bfloat16, and sends them to its node in 2 bytes
   //! each. One bfloat16 gradient per step is exact; other sums are rounded stochastically.
   bool bfloat16_node_sums;
+  char unused[6];  //!< Release 0.7.0's struct ends after this padding.
+
+  //! With nodes and the delay: a node averages its gradients during the backward pass. If you run a
+  //! collective of your own before scape_finish_step(), pass `last` alike on a node's ranks.
+  bool overlap_node_sums;
+  //! With nodes on GPUs: saves two copies of the weights per step, but a failure may then leave
+  //! them corrupt. scape_save() still writes only sound ones.
+  bool restarts_after_failure;
+  //! Lets ranks give scape_save() and scape_load() folders on different disks. Each of those gets a
+  //! complete checkpoint, from which its ranks can restart alone.
+  bool checkpoint_per_site;
 } scape_settings;
 
 // clang-format off
@@ -147,7 +170,8 @@ typedef struct {
    /*buckets=*/8, /*residual_format=*/SCAPE_FLOAT32, /*offload_residual=*/false,                 \
    /*ranks_per_node=*/1, /*threads=*/1,                                                          \
    /*timeout_seconds=*/60.0, /*startup_timeout_seconds=*/0.0, /*allow_reshape=*/false,           \
-   /*bfloat16_node_sums=*/false}
+   /*bfloat16_node_sums=*/false, {0}, /*overlap_node_sums=*/false,                              \
+   /*restarts_after_failure=*/false, /*checkpoint_per_site=*/false}
 // clang-format on
 
 //! A value of scape_settings::ranks_per_node.
@@ -169,6 +193,40 @@ typedef struct {
 #define SCAPE_REPORT_INITIALIZER {sizeof(scape_report), 0, 0, 0, 0.0}
 // clang-format on
 
+//! Moves host memory between ranks, for SCAPE_C_STAGED and SCAPE_C_HOST. Get one from
+//! scape_connect_gloo() or scape_connect_mpi(), or fill in callbacks of your own.
+//!
+//! A callback returns NULL, or after a failure a message that lasts until its thread's next call.
+//! Once a rank is lost or late, the callbacks must fail on all others in bounded time. Any thread
+//! may call them, but on one transport only `abort` runs concurrently with another.
+//!
+//! Counts are bytes, one per rank, and last only for the call. Blocks lie in rank order without
+//! gaps. All ranks start the same operations in the same order, and wait once for each, in any
+//! order. The two that start one may also complete it, which costs overlap.
+typedef struct scape_transport {
+  size_t size;    //!< sizeof(scape_transport), which lets later releases append fields.
+  void* context;  //!< The first argument of every callback.
+  int rank;       //!< This rank's number.
+  int ranks;      //!< The number of ranks.
+
+  //! Starts an all-gather-v. `send` has counts[rank] bytes, and may be this rank's block of `recv`.
+  char const* (*all_gather)(void* context, void const* send, void* recv, int64_t const* counts,
+                            void** request);
+  //! Starts an all-to-all-v.
+  char const* (*exchange)(void* context, void const* send, int64_t const* send_counts, void* recv,
+                          int64_t const* recv_counts, void** request);
+  //! Completes the operation that has written *request. Its buffers are then free.
+  char const* (*wait)(void* context, void* request);
+  //! Makes the waits of all ranks fail, now and later. It may be NULL, which leaves them to time
+  //! out.
+  void (*abort)(void* context, char const* why);
+  //! Collective, like MPI_Comm_split: fills in a transport of the ranks with this `color`, ordered
+  //! by `key`. It may be NULL if ranks_per_node is 1.
+  char const* (*split)(void* context, int color, int key, struct scape_transport* part);
+  //! Frees the context. It may be NULL.
+  void (*destroy)(void* context);
+} scape_transport;
+
 //! Returns the message of the calling thread's last failed call, which lasts until the next one.
 char const* scape_last_error(void);
 
@@ -182,6 +240,19 @@ scape_status scape_init_tensor(scape_tensor* tensor, size_t size, char const* na
 //! Writes a recipe's values into initialized settings: the fields from `density` to `ramp_power`.
 //! Change any of them afterwards.
 scape_status scape_use_recipe(scape_settings* settings, scape_recipe recipe);
+
+#if defined(SCAPE_C_WITH_GLOO) || defined(SCAPE_DOXYGEN)
+//! Collective. Connects the ranks over Gloo, with the timeouts of `settings`. `address` is
+//! "host:port", where rank 0 listens until all have come. See scape::gloo_communicator.
+scape_status scape_connect_gloo(scape_transport* transport, char const* address, int rank,
+                                int ranks, scape_settings const* settings);
+#endif
+#if defined(SCAPE_C_WITH_MPI) || defined(SCAPE_DOXYGEN)
+//! Collective. Makes a transport on a duplicate of `comm`, with the timeout of `settings`. It needs
+//! MPI_THREAD_MULTIPLE.
+scape_status scape_connect_mpi(scape_transport* transport, MPI_Comm comm,
+                               scape_settings const* settings);
+#endif
 
 #if defined(SCAPE_C_MPI) || defined(SCAPE_DOXYGEN)
 //! Creates an optimizer on a duplicate of `comm`. The call is collective, and sets *optimizer to
@@ -202,11 +273,49 @@ scape_status scape_create_nccl(scape_optimizer** optimizer, ncclComm_t comm, cud
                                scape_tensor const* tensors, size_t count,
                                scape_settings const* settings);
 #endif
+#if defined(SCAPE_C_HOST) || defined(SCAPE_DOXYGEN)
+//! Like scape_create_mpi(), over a transport, whose timeouts apply. The optimizer copies the struct
+//! and destroys the transport, also if this call fails.
+scape_status scape_create_host(scape_optimizer** optimizer, scape_transport const* transport,
+                               scape_tensor const* tensors, size_t count,
+                               scape_settings const* settings);
+#endif
+#if defined(SCAPE_C_STAGED) || defined(SCAPE_DOXYGEN)
+//! Like scape_create_host(), on the current device and `stream`, which must outlive the optimizer.
+//! Messages between nodes pass through pinned memory, so no kernel waits for them. With nodes, the
+//! optimizer creates an NCCL communicator for each, which needs NCCL 2.27. What the functions below
+//! say of NCCL holds here too, except that scape_finish_step() waits for the messages that it
+//! needs.
+scape_status scape_create_staged(scape_optimizer** optimizer, scape_transport const* transport,
+                                 cudaStream_t stream, scape_tensor const* tensors, size_t count,
+                                 scape_settings const* settings);
+#endif
+
+//! Continues from memory on other ranks, as scape::regroup does. `next` is a new optimizer of the
+//! same tensors on the new ranks, or NULL on a rank that leaves. `last` is the old one, failed or
+//! not, or NULL on a newcomer. Sets *step to the next step's number. Destroy `last` afterwards.
+//!
+//! The call is collective over the ranks of `members`, and blocks. Pass `next` after a loss or for
+//! newcomers, and `last` if ranks leave as planned. With nodes, the MPI_Comm that created it must
+//! still exist. After SCAPE_LOST_PEER, try again with the same `last` and another `next`.
+scape_status scape_regroup(scape_optimizer* next, scape_optimizer* last, scape_optimizer* members,
+                           int64_t* step);
 
 //! Waits for the optimizer's work and frees it. Does nothing for NULL. Call it on all ranks, before
-//! MPI_Finalize or ncclCommDestroy. After SCAPE_LOST_PEER or SCAPE_FAILED with NCCL, call
+//! MPI_Finalize or ncclCommDestroy. After SCAPE_LOST_PEER or SCAPE_FAILED with SCAPE_C_NCCL, call
 //! ncclCommAbort first, because freeing device memory waits for unfinished collectives.
 void scape_destroy(scape_optimizer* optimizer);
+
+//! Divides a step's `total` micro-batches among the ranks by their measured speeds. Sets *index to
+//! this rank's next one, or to -1 once it has had all, which may be at once. *last tells whether it
+//! is this rank's last, for scape_add_gradient(). Every rank loops until -1 once per step, with
+//! the same `total`.
+//!
+//! The step uses the mean over all micro-batches, so leave their number out of gradient_divisor.
+//! The loop's work is timed, so keep evaluations and collectives outside it. Shares that you have
+//! set replace the speeds. With nodes, `total` must be a multiple of ranks_per_node.
+scape_status scape_next_micro_batch(scape_optimizer* optimizer, int64_t total, int64_t* index,
+                                    bool* last);
 
 //! For unequal batches: sets each rank's share of the batch, in any unit, from the next step on.
 //! Call it between steps, with the same list on all ranks. With nodes, the list has one entry per
@@ -223,16 +332,17 @@ scape_status scape_set_shares(scape_optimizer* optimizer, double const* shares, 
 //! `length` is the number of elements at `gradient`; a length of 0 stands for zeros.
 //!
 //! Micro-batches are summed: pass `last = false` for all but a layer's last gradient of the step.
-//! `last` lets the step begin to send before scape_finish_step(); with the delay, only within a
-//! node. If you run a collective of your own before that call, pass `last` alike on all ranks.
-//! The gradient's memory may be reused at once; with NCCL, by later work on the stream.
-//! A gradient cannot be taken back: if you omit scape_finish_step(), it joins the next step.
+//! `last` lets the step begin to send before scape_finish_step(), unless it is delayed. If you run
+//! a collective of your own before that call, such a step needs `last` alike on all ranks. The
+//! gradient's memory may be reused at once; with NCCL, by later work on the stream. A gradient
+//! cannot be taken back: if you omit scape_finish_step(), it joins the next step.
 scape_status scape_add_gradient(scape_optimizer* optimizer, size_t tensor, int layer,
                                 void const* gradient, size_t length, bool last);
 
 //! Averages the gradients over the ranks, clips them and updates the weights. Every layer of every
-//! tensor needs a gradient first. With the delay, it applies the previous step's update and starts
-//! this one in the background. With NCCL, only the first step waits for the stream.
+//! tensor needs a gradient first, unless the rank got no micro-batch. With the delay, it applies
+//! the previous step's update and starts this one in the background. With NCCL, only the first step
+//! waits for the stream.
 //!
 //! The learning rate and the weights must be equal on all ranks. If they differ in the first step,
 //! it returns SCAPE_BAD_ARGUMENT, and the ranks must create new optimizers. If they come to differ
@@ -253,9 +363,10 @@ scape_status scape_wait(scape_optimizer* optimizer);
 //! not wait for the delayed step, so use it in place of cudaDeviceSynchronize, which does.
 scape_status scape_get_report(scape_optimizer* optimizer, scape_report* report);
 
-//! Writes weights and optimizer state to a folder that all ranks can access, and deletes all but
-//! one older checkpoint there. Call it between steps. It is collective, and blocks. Each rank
-//! writes its shard of the weights, so the call warns if the ranks' weights differ.
+//! Writes weights and optimizer state to a folder that all ranks share, unless checkpoint_per_site
+//! is set, and deletes all but one older checkpoint there. Call it between steps. It is collective,
+//! and blocks. Each rank writes its shard of the weights, so the call warns if the ranks' weights
+//! differ.
 scape_status scape_save(scape_optimizer* optimizer, char const* folder);
 
 //! Restores weights and optimizer state if the folder has a checkpoint, and sets *step to the next

@@ -42,6 +42,8 @@ void run_tests(c_rank const* self, std::string const& root) {
   auto settings = defaults;
   settings.ranks_per_node = 2;
   test_bits_of_cpp(self, settings, begin("hierarchy").c_str());
+  settings.overlap_node_sums = settings.restarts_after_failure = true;
+  test_bits_of_cpp(self, settings, begin("hierarchy with overlap").c_str());
 
   settings = with_recipe(SCAPE_RECIPE_SLOW_LINKS);
   expect_true(settings.density == 0.055 && settings.format == SCAPE_TERNARY &&
@@ -68,6 +70,11 @@ void run_tests(c_rank const* self, std::string const& root) {
 
   begin("the delay is kept");
   for (int const ranks_per_node : {1, 2}) test_delay_is_kept(self, ranks_per_node);
+
+  begin("regroup");
+  for (int const ranks_per_node : {1, 2}) test_regroup(self, ranks_per_node);
+  test_micro_batches(self);
+  test_site_restarts_alone(self, begin("sites").c_str());
 
   test_recipe_from_adamw(self, begin("from AdamW").c_str());
   test_dense_run_continues(self, SCAPE_FLOAT32, /*ranks_per_node=*/2, begin("dense").c_str());
@@ -158,6 +165,27 @@ void wait_for_all_ranks() {
 #else
   MPI_Barrier(MPI_COMM_WORLD);
 #endif
+}
+
+c_rank split_in_halves(c_rank const* self) {
+  auto half = *self;
+  half.rank %= 2;
+#ifdef SCAPE_C_NCCL
+  expect_true(ncclCommSplit(self->comm, self->rank / 2, self->rank, &half.comm, nullptr) == 0,
+              "a split");
+#else
+  MPI_Comm_split(self->comm, self->rank / 2, self->rank, &half.comm);
+#endif
+  return half;
+}
+
+void free_half(c_rank* half) {
+#ifdef SCAPE_C_NCCL
+  ncclCommDestroy(half->comm);
+#else
+  MPI_Comm_free(&half->comm);
+#endif
+  wait_for_all_ranks();
 }
 
 void expect_warnings([[maybe_unused]] c_rank const* self, int count, char const* part_of_message) {

@@ -78,7 +78,13 @@ void list_tensors(c_rank const* self, scape_format dtype, scape_tensor* tensors)
 // With NCCL the ranks are threads, and must not communicate while one allocates or frees.
 scape_status create(scape_optimizer** optimizer, c_rank const* self, scape_tensor const* tensors,
                     size_t count, scape_settings const* settings) {
-#ifdef SCAPE_C_NCCL
+#if defined(SCAPE_C_STAGED)
+  scape_transport const transport = connect_ranks(self, settings);
+  return scape_create_staged(optimizer, &transport, self->stream, tensors, count, settings);
+#elif defined(SCAPE_C_HOST)
+  scape_transport const transport = connect_ranks(self, settings);
+  return scape_create_host(optimizer, &transport, tensors, count, settings);
+#elif defined(SCAPE_C_NCCL)
   scape_status const status =
       scape_create_nccl(optimizer, self->comm, self->stream, tensors, count, settings);
   wait_for_all_ranks();
@@ -128,7 +134,7 @@ scape_report report_of(scape_optimizer* optimizer) {
   return report;
 }
 
-static scape_optimizer* start(c_rank const* self, scape_settings const* settings) {
+scape_optimizer* start(c_rank const* self, scape_settings const* settings) {
   scape_tensor tensors[tensor_count];
   scape_optimizer* optimizer = NULL;
   initialize(self->weights, settings->dtype);

@@ -24,18 +24,30 @@ enum {
 };
 
 typedef struct {
-#ifdef SCAPE_C_NCCL
+#if defined(SCAPE_C_NCCL)
   ncclComm_t comm;
-  cudaStream_t stream;
-#else
+#elif defined(SCAPE_C_MPI)
   MPI_Comm comm;
+#else
+  int first, ranks;  //!< The job is made of these consecutive processes.
+#endif
+#if defined(SCAPE_C_NCCL) || defined(SCAPE_C_STAGED)
+  cudaStream_t stream;
 #endif
   int rank;
   void *weights, *gradient;  //!< Each has room for a model of floats, which the host can access.
 } c_rank;
 
-// Defined in main.cpp.
+// Defined in main.cpp, and for the backends with a transport in transports.cpp.
 void wait_for_all_ranks(void);
+//! Collective. Returns this rank in a job of two, which are ranks 0 and 1, or 2 and 3.
+c_rank split_in_halves(c_rank const* self);
+void free_half(c_rank* half);
+
+// Defined in transports.cpp.
+scape_transport connect_ranks(c_rank const* self, scape_settings const* settings);
+
+// Defined in main.cpp.
 //! Collective. Expects `count` warnings in the whole job since the last call, each with this part.
 void expect_warnings(c_rank const* self, int count, char const* part_of_message);
 //! Truncates or removes the folder's files whose names have this part.
@@ -56,6 +68,8 @@ void backward(void const* weights, void* gradient, scape_format dtype, int rank,
 void list_tensors(c_rank const* self, scape_format dtype, scape_tensor* tensors);
 scape_status create(scape_optimizer** optimizer, c_rank const* self, scape_tensor const* tensors,
                     size_t count, scape_settings const* settings);
+//! Sets the first weights, and creates an optimizer for them.
+scape_optimizer* start(c_rank const* self, scape_settings const* settings);
 void destroy(scape_optimizer* optimizer);
 //! Adds the rank's whole gradient, with one call per tensor.
 void add_stacks(scape_optimizer* optimizer, c_rank const* self, scape_format dtype, bool last);
@@ -78,6 +92,10 @@ void test_initializers(void);
 void test_appended_field(void);
 void test_refused_creation(c_rank const* self);
 void test_refused_calls(c_rank const* self, char const* folder);
+void test_regroup(c_rank const* self, int ranks_per_node);
+void test_lost_site(c_rank const* self, int ranks_per_node);
+void test_micro_batches(c_rank const* self);
+void test_site_restarts_alone(c_rank const* self, char const* folder);
 void test_timeout(c_rank const* self);
 
 #ifdef __cplusplus

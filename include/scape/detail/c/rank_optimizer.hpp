@@ -8,6 +8,7 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <string>
 #include <type_traits>
@@ -33,6 +34,8 @@ struct description {
   int block_length = 1;
   std::int64_t adamw_steps = 0;  //!< Above 0, the optimizer starts from `moments`.
   bool allow_reshape = true;
+  bool restarts_after_failure = false;
+  checkpoint_disk disk = checkpoint_disk::shared;
 
   // These three have one entry per span.
   std::vector<parameter_span> spans = {};
@@ -77,6 +80,7 @@ class rank_optimizer {
   //! `gradient` has the span's length and the weights' type. Null stands for zeros.
   virtual void add_gradient(std::size_t span, void const* gradient, bool last) = 0;
   virtual void set_shares(std::span<double const> shares) = 0;
+  [[nodiscard]] virtual std::optional<micro_batch> next_micro_batch(std::int64_t total) = 0;
   virtual void finish_step(float learning_rate) = 0;
   virtual void deliver() = 0;
   virtual void wait_for_masks() = 0;
@@ -90,8 +94,9 @@ class rank_optimizer {
 
 template <class Ranks>
 struct adamw_over : std::type_identity<owning_optimizer<adamw, Ranks>> {};
-template <class C>
-struct adamw_over<hierarchy<C>> : std::type_identity<owning_hierarchical_optimizer<adamw, C>> {};
+template <class Within, class Between>
+struct adamw_over<hierarchy<Within, Between>>
+    : std::type_identity<owning_hierarchical_optimizer<adamw, Within, Between>> {};
 
 //! Weights and gradients have the type Real. Ranks is a communicator or a hierarchy.
 template <class Real, class Ranks>
@@ -105,19 +110,24 @@ class typed_optimizer final : public rank_optimizer {
             ranks_, layout(d.size(), ranks_.size(), d.spans, {.block_length = d.block_length}),
             d.options, where)),
         weight_decay_(d.weight_decay),
-        gradient_divisor_(d.gradient_divisor) {
+        gradient_divisor_(d.gradient_divisor),
+        disk_(d.disk) {
     for (std::size_t i = 0; i < d.spans.size(); ++i)
       weights_.emplace_back(static_cast<Real*>(d.weights[i]), at(d.spans[i].length));
     auto& state = internals::part_state(optimizer_);
     state.bind({.follows_first_rate = true,
                 .refuses_swapped_shapes = !d.allow_reshape,
-                .restarts_after_failure = true});
+                .restarts_after_failure = d.restarts_after_failure});
     if (d.adamw_steps > 0) {
       start_from_adamw(state.who("create"), state, d.adamw_steps, std::span(d.moments),
                        std::span(std::as_const(weights_)));
     }
     set_arguments(/*learning_rate=*/0, shares_);  // The first gradient needs the divisor.
   }
+
+  [[nodiscard]] Ranks& ranks() noexcept { return ranks_; }
+  [[nodiscard]] auto& optimizer() noexcept { return optimizer_; }
+  [[nodiscard]] std::vector<std::span<Real>>& weights() noexcept { return weights_; }
 
   void add_gradient(std::size_t span, void const* gradient, bool last) override {
     bool const exists = span < weights_.size();  // The optimizer refuses other spans.
@@ -129,6 +139,9 @@ class typed_optimizer final : public rank_optimizer {
     set_arguments(/*learning_rate=*/0, shares);
     shares_.assign(shares.begin(), shares.end());
   }
+  std::optional<micro_batch> next_micro_batch(std::int64_t total) override {
+    return optimizer_.next_micro_batch(total);
+  }
   void finish_step(float learning_rate) override {
     set_arguments(learning_rate, shares_);
     optimizer_.finish_step(weights_);
@@ -138,12 +151,13 @@ class typed_optimizer final : public rank_optimizer {
   step_report report() override { return optimizer_.report(); }
 
   void save(std::string const& folder) override {
-    checkpoint_directory(folder).save(optimizer_.context(), optimizer_, weights_);
+    checkpoint_directory(folder, /*keep=*/1, disk_)
+        .save(optimizer_.context(), optimizer_, weights_);
   }
   std::int64_t load(std::string const& folder) override {
-    auto const loaded =
-        checkpoint_directory(folder).load(optimizer_.context(), optimizer_, weights_);
-    if (ranks_.rank() == 0) {
+    auto const loaded = checkpoint_directory(folder, /*keep=*/1, disk_)
+                            .load(optimizer_.context(), optimizer_, weights_);
+    if (ranks_.rank() == 0 && disk_ == checkpoint_disk::shared) {  // Sites warn by themselves.
       warn_of_newer_checkpoints({"load", 0, ranks_.size()}, folder,
                                 loaded.value_or(loaded_checkpoint{}));
     }
@@ -168,6 +182,7 @@ class typed_optimizer final : public rank_optimizer {
   std::vector<std::span<Real>> weights_;
   float weight_decay_;
   float gradient_divisor_;
+  checkpoint_disk disk_;
   std::vector<double> shares_;
 };
 

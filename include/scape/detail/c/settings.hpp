@@ -37,6 +37,16 @@ inline constexpr std::array wires = {wire::float32, wire::bfloat16, wire::float8
   return std::chrono::ceil<std::chrono::milliseconds>(std::chrono::duration<double>(seconds));
 }
 
+//! Returns a communicator's options with the settings' two timeouts.
+template <class Options>
+[[nodiscard]] Options timeouts_of(caller op, scape_settings const& s) {
+  Options options;
+  options.deadline = timeout_of(op, "timeout_seconds", s.timeout_seconds);
+  if (auto const seconds = s.startup_timeout_seconds; seconds != 0)
+    options.startup_deadline = timeout_of(op, "startup_timeout_seconds", seconds);
+  return options;
+}
+
 //! The fields that the caller's settings lack get the values that keep their release's behaviour.
 [[nodiscard]] inline scape_settings read_settings(caller op, scape_settings const* given) {
   scape_settings earlier = SCAPE_SETTINGS_INITIALIZER;
@@ -68,6 +78,8 @@ inline void use_recipe(caller op, scape_settings* given, scape_recipe name) {
   expect(s.adamw_steps >= 0, op, "adamw_steps is negative");
   expect(!s.bfloat16_node_sums || s.ranks_per_node != 1, op,
          "bfloat16_node_sums needs nodes; set ranks_per_node");
+  expect(!s.overlap_node_sums || s.ranks_per_node != 1, op,
+         "overlap_node_sums needs nodes; set ranks_per_node");
   return {.options = {.density = s.density,
                       .ramp_steps = s.ramp_steps,
                       .beta1 = s.beta1,
@@ -82,12 +94,15 @@ inline void use_recipe(caller op, scape_settings* given, scape_recipe name) {
                       .ramp_power = s.ramp_power,
                       .delay = s.delay,
                       .damping = s.damping,
-                      .bfloat16_node_sums = s.bfloat16_node_sums},
+                      .bfloat16_node_sums = s.bfloat16_node_sums,
+                      .overlap_node_sums = s.overlap_node_sums},
           .weight_decay = s.weight_decay,
           .gradient_divisor = s.gradient_divisor,
           .block_length = s.block_length,
           .adamw_steps = s.adamw_steps,
-          .allow_reshape = s.allow_reshape};
+          .allow_reshape = s.allow_reshape,
+          .restarts_after_failure = s.restarts_after_failure,
+          .disk = s.checkpoint_per_site ? checkpoint_disk::per_site : checkpoint_disk::shared};
 }
 
 //! Makes the optimizer's checks before the ranks connect. A later refusal would abort the new

@@ -20,7 +20,7 @@
 
 namespace scape::detail::c {
 
-//! A struct's size in 0.6.0, the first release with scape.h, and its initializer macro.
+//! A struct's size in the first release that had it, and its initializer macro.
 template <class Struct>
 struct c_struct;
 template <>
@@ -38,6 +38,11 @@ template <>
 struct c_struct<scape_report> {
   static constexpr auto first_size = offsetof(scape_report, gradient_norm) + sizeof(double);
   static constexpr auto initializer = "SCAPE_REPORT_INITIALIZER";
+};
+template <>
+struct c_struct<scape_transport> {
+  static constexpr auto first_size = offsetof(scape_transport, destroy) + sizeof(void*);
+  static constexpr auto initializer = "zeros and its sizeof";
 };
 
 //! Throws argument_error unless Struct can have had this size, in this release or an earlier one.

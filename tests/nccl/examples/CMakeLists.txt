@@ -20,6 +20,13 @@ endforeach()
 if(TARGET regroup_nccl) # one of its ranks aborts
   set_tests_properties(regroup_nccl PROPERTIES LABELS "nccl;failure")
 endif()
+if(TARGET two_sites_gpu)
+  add_dependencies(cuda_tests two_sites_gpu)
+  add_test(NAME two_sites_gpu
+           COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/two_sites_gpu.sh $<TARGET_FILE:two_sites_gpu>)
+  set_tests_properties(two_sites_gpu PROPERTIES
+    LABELS "nccl;failure" TIMEOUT 900 SKIP_RETURN_CODE 77 ENVIRONMENT CUDA_MODULE_LOADING=EAGER)
+endif()
 if(TARGET sparse_adamw_nccl)
   add_dependencies(cuda_tests c_interface_nccl c_train_nccl sparse_adamw_c_nccl)
   add_test(NAME c_interface_nccl COMMAND c_interface_nccl c_interface_checkpoints)

@@ -68,6 +68,7 @@ nav:
       - docs/cpp/primitives.md
       - The optimizer: docs/cpp/optimizer.md
       - In a trainer: docs/cpp/trainer.md
+      - Across sites: docs/cpp/sites.md
       - The C interface: docs/cpp/c.md
       - Overlap: docs/cpp/overlap.md
       - docs/cpp/hierarchical.md

@@ -10,6 +10,9 @@
 #include <scape/comm/mpi.hpp>
 #include <scape/hierarchy/mpi.hpp>
 #endif
+#if __has_include(<gloo/context.h>)
+#include <scape/comm/gloo.hpp>
+#endif
 
 #include <array>
 #include <cstdint>
@@ -80,9 +83,22 @@ void step_in_three_parts(scape::host_context const& ctx, adamw& opt, std::span<f
 #include "hierarchical_3.inc"
 }
 
+void across_sites(scape::owning_optimizer<scape::adamw, scape::thread_communicator>& opt,
+                  std::vector<float>& weights, std::int64_t steps, std::int64_t tensors,
+                  void forward(std::int64_t, std::int64_t),
+                  std::span<float const> backward(std::int64_t)) {
+#include "sites_2.inc"
+}
+
+#if __has_include(<gloo/context.h>)
+void start_gloo(int rank, int size) {
+#include "communicators_1.inc"
+}
+#endif
+
 #if __has_include(<mpi.h>)
 void start_mpi(int argc, char** argv) {
-#include "communicators_1.inc"
+#include "communicators_2.inc"
 }
 
 void train_on_nodes(std::int64_t n, std::vector<scape::parameter_span> const& spans,

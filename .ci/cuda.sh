@@ -130,11 +130,13 @@ sources_in() {
 declare -A targets_of=(
   [cuda_optimizer]=nccl_sparse_optimizer
   [cuda_processes]=nccl_processes
+  [cuda_sites]=nccl_sites
+  [cuda_sites_extras]='two_sites_gpu c_interface_staged'
   [cuda_steps]=$(sources_in nccl -name 'test_sparse_*' -not -name test_sparse_optimizer.cu)
-  [cuda_communicator]=$(sources_in nccl -not -regex '.*/test_\(sparse_.*\|compat_.*\|processes.cu\)')
+  [cuda_communicator]=$(sources_in nccl -not -regex '.*/test_\(sparse_.*\|compat_.*\|processes.cu\|sites.cu\)')
   [cuda_kernels]=$(sources_in cuda)
   [cuda_compose]='compose_nccl cuda_bench_collectives'
-  [cuda_schedules]=$(sources_in nccl -not -name 'test_compat_*' -not -name test_processes.cu)
+  [cuda_schedules]=$(sources_in nccl -not -regex '.*/test_\(compat_.*\|processes.cu\|sites.cu\)')
   [cuda_compat]='nccl_compat nccl_restored client_c2d1980_nccl'
   [cuda_examples]='nccl_multi_gpu overlap_nccl basis_rotation_nccl train_gpt sparse_adamw_c_nccl'
   [cuda_c_interface]='c_interface_nccl c_train_nccl'
@@ -223,6 +225,18 @@ cuda_compat() { test_once cuda_compat; }
 cuda_processes() {
   find_devices || return 0
   sampled 24 on_nvidia 4 device_tests nccl_processes --label-regex nvidia
+}
+
+# NCCL within two sites, and the host between them.
+cuda_sites() {
+  find_devices || return 0
+  if $emulated; then on_stand_in lazy 4 healthy_tests nccl_sites; fi
+  sampled 24 on_nvidia 4 device_tests nccl_sites
+}
+
+cuda_sites_extras() {
+  find_devices || return 0
+  on_nvidia 4 device_tests "${targets_of[cuda_sites_extras]}"
 }
 
 # The tests that otherwise run on the stand-in. In rotation it takes every third of them.

@@ -16,8 +16,8 @@ fast_linker() {
 
 tools() {
   sh cmake/bootstrap.sh install g++ cmake ninja-build clang clang-format clang-tidy doxygen lld \
-    pkg-config doctest-dev libbenchmark-dev libcli11-dev libeigen3-dev libfmt-dev libopenmpi-dev \
-    openmpi-bin libmpich-dev mpich python3-venv shellcheck
+    pkg-config doctest-dev libbenchmark-dev libcli11-dev libeigen3-dev libfmt-dev libgloo-dev \
+    libopenmpi-dev openmpi-bin libmpich-dev mpich python3-venv shellcheck
   if sh cmake/bootstrap.sh install clang-tidy-22; then return; fi
   [ -z "$(apt-cache pkgnames clang-tidy-22)" ] || return 1
   skip 'needs clang-tidy-22 to lint CUDA files, and apt does not offer it'
@@ -43,12 +43,13 @@ tests_extras_build() { SCAPE_BUILD_ONLY=1 bootstrap test-all; }
 tests() { bootstrap test; }
 tests_extras() { bootstrap test-all; }
 
-# The C interface over MPI. The stage tests_extras has these tests too.
+# The C interface on CPUs. The stage tests_extras has these tests too.
 c_interface() {
-  cmake -S . -B build/c_interface -G Ninja -DSCAPE_{MPI,NATIVE,WERROR}=ON -DSCAPE_BUILD_BENCH=OFF \
-    "-DCMAKE_CXX_FLAGS_RELEASE=-O0 $(less_gc)"
-  cmake --build build/c_interface --parallel "$jobs" --target c_interface_mpi c_train_mpi
-  run_tests c_interface --tests-regex '^(mpi_c_interface|mpi_c_train_mpi|manual.c$)'
+  cmake -S . -B build/c_interface -G Ninja -DSCAPE_{GLOO,MPI,NATIVE,WERROR}=ON \
+    -DSCAPE_BUILD_BENCH=OFF "-DCMAKE_CXX_FLAGS_RELEASE=-O0 $(less_gc)"
+  cmake --build build/c_interface --parallel "$jobs" --target c_interface_{host,mpi} \
+    c_train_{gloo,mpi}
+  run_tests c_interface --tests-regex '^(c_interface_host|mpi_c_interface|mpi_c_train_mpi|manual.c$)'
 }
 
 # The manual's links, names and commands. The tests stage has them too.
@@ -155,7 +156,7 @@ compat_tests() {
 # build_benchmarks <target>...
 build_benchmarks() {
   CXXFLAGS=$(less_gc) LDFLAGS=$(fast_linker) \
-    cmake --preset bench -G Ninja -DSCAPE_MPI=ON -DCMAKE_CXX_FLAGS_RELEASE=-O0
+    cmake --preset bench -G Ninja -DSCAPE_{GLOO,MPI}=ON -DCMAKE_CXX_FLAGS_RELEASE=-O0
   cmake --build build/bench --parallel "$jobs" --target "$@"
 }
 
@@ -178,6 +179,17 @@ time_collectives() {
     grep -E 'dense|10%/float4|wrong=[^0]'
 }
 
+# over_gloo <program> <argument>...: three ranks on loopback.
+over_gloo() {
+  local rank others=()
+  for rank in 1 2; do
+    "$1" 127.0.0.1:29520 "$rank" 3 "${@:2}" &
+    others+=($!)
+  done
+  "$1" 127.0.0.1:29520 0 3 "${@:2}"
+  for rank in "${others[@]}"; do wait "$rank"; done
+}
+
 # A kernel's benchmark and a collective's, to see that they run; the times mean nothing.
 bench() {
   local programs=$PWD/build/bench/bench
@@ -194,4 +206,6 @@ bench_extras() {
   "$programs/checkpoint/bench_restart" "$programs/checkpoint/files" 20000
   for benchmark in "$programs"/bench_*; do time_kernels "$benchmark"; done
   time_collectives "${open_mpi[@]}" -n 3 "$programs/collectives/collectives_mpi"
+  time_collectives over_gloo "$programs/collectives/collectives_gloo"
+  over_gloo "$programs/hidden_step" 20000 0 | grep 'delay 0'
 }

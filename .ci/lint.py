@@ -47,6 +47,14 @@ C_INTERFACE = (
     "examples/c_interface/",
     "tests/c/",
 )
+# The macros of the C interface, for the first pattern that a file's path has.
+C_BACKENDS = {
+    "nccl": ["SCAPE_C_NCCL"],
+    "staged": ["SCAPE_C_STAGED"],
+    "gloo|transports|backend_host": ["SCAPE_C_HOST", "SCAPE_C_WITH_GLOO"],
+    "": ["SCAPE_C_MPI"],
+}
+NEEDS_GLOO = r"gloo|free_address|two_sites"
 # A fraction of the static analyzer's default budget per function keeps CI short. It must follow
 # small functions at any depth, or it misses that detail::expect throws.
 ANALYZER = ("-Xclang", "-analyzer-config", "-Xclang", "max-nodes=15000,ipa-always-inline-size=8")
@@ -103,6 +111,8 @@ class ClangTidy:
             return "the CUDA Toolkit is not installed"
         if not self.mpi and re.search(r"\bmpi", names):
             return "MPI is not installed"
+        if not Path("/usr/include/gloo").is_dir() and re.search(NEEDS_GLOO, names):
+            return "Gloo is not installed"
         return None
 
     def flags(self, file: str) -> list[str]:
@@ -118,12 +128,14 @@ class ClangTidy:
             system.append(sysconfig.get_path("include"))
             macros.append("SCAPE_NO_DEPRECATED")
         if file.startswith(C_INTERFACE):
-            macros.append("SCAPE_C_NCCL" if "nccl" in file else "SCAPE_C_MPI")
+            macros += next(each for part, each in C_BACKENDS.items() if re.search(part, file))
         if file.endswith((".cu", ".cuh")):
             language = ["-xcuda", "--cuda-host-only", "-nocudalib", f"--cuda-path={self.cuda}"]
             language.append("-std=c++20")
-        if backend := re.match(r"tests/(?:compat/)?(mpi|nccl)/(?!examples/)", file):
+        if backend := re.match(r"tests/(?:compat/)?(gloo|mpi|nccl)/(?!examples/)", file):
             macros.append(f"SCAPE_TEST_{backend[1].upper()}")
+            if file == "tests/nccl/test_sites.cu":
+                macros.append("SCAPE_TEST_WITH_GLOO")
         elif file.startswith("tests/oldest_cuda/"):  # so that it joins a unit
             macros.append("SCAPE_TEST_NCCL")
         if file.startswith("tests/") and ("compat" not in file or file.endswith("_core.cpp")):

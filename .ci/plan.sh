@@ -18,7 +18,7 @@ setup_cost=330 # the tools, torch and the emulator
 table() {
   cat <<END | sed '/^#/d'
 # stage              turn  cost  patterns
-tests                0/1   1050  tests/@(primitives|optim|comm|checkpoint|mpi|compat|headers)/ \
+tests                0/1   1050  tests/@(primitives|optim|comm|checkpoint|gloo|mpi|compat|headers)/ \
                                  tests/compile_fail/check.sh tests/docs.sh tests/support/
 format               0/1     10
 layers               0/1      5
@@ -31,7 +31,7 @@ tests_extras         17/24 2070  tests/@(consumer|compat/mpi)/ tests/optim/test_
                                  tests/compile_fail/one_error tests/docs/porting.sh \
                                  tests/mpi/@(c_trainer|killed_training|paci|train) \
                                  tests/compat/*/@(mpi|nccl|quickstart).cpp
-c_interface          4/12   150  tests/c/ tests/mpi/c_trainer tests/docs/c_interface docs/cpp/c.md
+c_interface          4/12   150  tests/c/ tests/@(gloo|mpi)/c_trainer tests/docs/c_interface docs/cpp/c.md
 wheel                0/1    310
 pytorch              0/4   1000  tests/pytorch/
 pytorch_gpu          4/6    450
@@ -78,15 +78,17 @@ cmake_versions       0/24   160  CMakeLists.txt cmake/@(FindNCCL|scapeConfig|Sca
                                  tests/consumer/@(check|project)
 cuda_optimizer       2/12   900  tests/nccl/test_sparse_optimizer
 cuda_processes       2/8    330  tests/nccl/test_processes
+cuda_sites           10/24  600  tests/nccl/@(test_sites|event_hook)
+cuda_sites_extras    23/24  650  tests/c/transports tests/nccl/examples/two_sites
 cuda_steps           3/12  1350  tests/nccl/test_sparse_!(optimizer).cu
-cuda_communicator    2/8    160  tests/nccl/test_!(sparse_*|compat_*|processes).cu tests/nccl/*.hpp
+cuda_communicator    2/8    160  tests/nccl/test_!(sparse_*|compat_*|processes|sites).cu tests/nccl/*.hpp
 cuda_kernels         7/12   230  tests/cuda/test_
 cuda_compose         7/12   250
 cuda_nvidia          22/24 1380
 cuda_schedules       5/24  1470
 cuda_compat          6/24   490  tests/nccl/test_compat_ tests/compat/*.cu
 cuda_compat_extras   19/24  720
-cuda_examples        21/24 1530  tests/nccl/examples/!(paci*).sh tests/examples/sparse_adamw_c
+cuda_examples        21/24 1530  tests/nccl/examples/!(paci*|two_sites*).sh tests/examples/sparse_adamw_c
 cuda_c_interface     5/24   320  tests/c/
 cuda_recovery        13/24  490  tests/nccl/examples/paci
 cuda_benchmarks      1/24   310

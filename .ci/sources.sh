@@ -9,6 +9,7 @@ source_table() {
   cat <<END | sed '/^#/d'
 # The C++ library
 tests               $h/!(*nccl*|*cuda*).hpp$
+tests               $d/comm/gloo/ examples/two_sites/!(*.cu)$
 tests_extras        $h/optim/rotated_adam
 asan                $d/@(checkpoint|host|mask|message)/ $h/@(checkpoint|workspace)
 tsan                $h/@(comm/threads|context/host) $d/@(comm/threads/|host/background|base/comm_lock)
@@ -26,7 +27,9 @@ cuda_steps          $d/cuda/!(topk*|tuning/*|bitmask_ops*)$ $h/@(context/cuda|hi
                     $d/@(collective|geometry|message|optimizer|primitives|regroup|step|update)/ \
                     $h/@(direction_damping|global_mask|lagged_mask|single_buffer|sparse_|synchronize) \
                     $h/optim/@(sparse|hierarchical|make)_optimizer $d/comm/sealed $d/base/seal
-cuda_communicator   $h/@(comm/nccl|hierarchy/nccl|context/cuda) $d/comm/!(mpi/*|threads/*)$
+cuda_communicator   $h/@(comm/nccl|hierarchy/nccl|context/cuda) $d/comm/!(gloo/*|mpi/*|threads/*)$
+cuda_sites          $h/@(comm|hierarchy)/host_staged $d/comm/@(staging_engine|stream_guard)
+cuda_sites_extras   $d/c/backend_staged examples/two_sites/*.cu
 cuda_compat         $h/compat/ $h/optim/dense_optimizer $h/comm/typed_operations
 # The PyTorch package
 pytorch             $p/!(integrations/*)$ $d/@(embedding|checkpoint/|optimizer/|step/) \
@@ -46,14 +49,14 @@ tests               examples/@(quickstart|compose|cpp17_trainer|paci|basis_rotat
 tests_extras        examples/@(cpp17_trainer|paci|basis_rotation|train_gpt)/*.@(c|h|?pp)$ \
                     bench/studies/!(*.md)$
 c_interface         examples/c_interface/!(*nccl*)$
-cuda_c_interface    examples/c_interface/!(*mpi*)$
+cuda_c_interface    examples/c_interface/!(*gloo*|*mpi*)$
 cuda_compose        examples/compose/
 cuda_recovery       examples/paci/*.cu examples/regroup/
 cuda_examples       examples/@(nccl_multi_gpu|overlap|basis_rotation|cpp17_trainer|support|train_gpt)/*.cu \
                     examples/cpp17_trainer/sparse_adamw
 # Benchmarks
-bench               bench/collectives/!(nccl*|mpi*)$ bench/primitives/@(bench_step|support)
-bench_extras        bench/@(collectives/mpi|step/mpi/|checkpoint/restart|primitives/bench_)
+bench               bench/collectives/!(nccl*|mpi*|gloo*)$ bench/primitives/@(bench_step|support)
+bench_extras        bench/@(@(collectives|step)/@(mpi|gloo)|checkpoint/restart|primitives/bench_)
 cuda_compose        bench/collectives/nccl
 cuda_benchmarks     bench/@(primitives/cuda|step/nccl)/
 cost_model          bench/scaling/

@@ -240,7 +240,8 @@ TEST_CASE("a failed send holds only its own buffer, and only until the peer has 
 
 TEST_CASE("no peer makes MPI read a failed send from memory that the caller may have freed") {
   if (world_size() < 2) return;
-  static std::vector<std::byte> const message(long_message);
+  // On the heap, it might overlap freed memory that MPI holds since an earlier case.
+  static std::array<std::byte, long_message> message = {};
   {
     comm_t comm;
     watched = comm.native_handle();

@@ -184,7 +184,7 @@ class site_folders {
     }
     auto first = std::ranges::find(ranks, entry.file.rank);
     if (first == ranks.end()) first = ranks.begin() + entry.file.rank % std::ssize(ranks);
-    std::ranges::rotate(ranks, first);
+    std::rotate(ranks.begin(), first, ranks.end());
     return ranks;
   }
 

@@ -44,13 +44,19 @@ void watch_rule_decay(caller op, typename C::context_type const& ctx, optimizer_
                    "or false to accept this"}));
 }
 
+//! Throws peer_error if the ranks' shares differ in a step that refreshes damping bases.
+template <communicator C>
+void expect_same_shares(optimizer_state<C>& s) {
+  if (s.damping) s.notices.expect_same_shares(s.who_in_job(), s.damping->refreshes(s.call()));
+}
+
 //! Refreshes the damping bases that are due, and starts their all-gather. Call it before the mask's
 //! all-gather. With buckets, a skipped step has already added its gradients to the statistics from
 //! which the bases are estimated, so those statistics are discarded first.
 template <communicator C>
 void send_bases(caller op, typename C::context_type const& ctx, optimizer_state<C>& s) {
   if (!s.damping) return;
-  s.notices.expect_same_shares(s.who_in_job(), s.damping->refreshes(s.call()));
+  expect_same_shares(s);
   if (s.intake && s.damping->observes(s.call()))
     s.damping->forget_if(op, ctx, &s.arrays.state->skipped);
   if (auto const turn = s.damping->plan().turn_at(s.call()))

@@ -120,6 +120,7 @@ struct delayed_step {
     sender.take_back_if_skipped();
     // optimizer_step::finish_pieces() completes a flush that is sent bucket by bucket.
     if (s.in_pieces()) return;
+    expect_same_shares(s);  // An exception during the all-gather would hide the cause from peers.
     update.gather_only(s.delay->blocks, [&] {
       timed const selecting("scape::select", s.running.milliseconds.select);
       send_next_mask(op, ctx, s, sender.template scores<Rule>());

@@ -71,7 +71,7 @@ void end_micro_batches(caller op, typename C::context_type const& ctx, optimizer
 template <communicator C>
 void divide_step(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                  std::int64_t total) {
-  auto const [local_rank, width] = s.where.part;
+  int const local_rank = s.where.part.index, width = s.where.part.count;
   expect(total >= 1, op, [&] {
     return concat({"the number of micro-batches is ", total, ", expected at least 1"});
   });

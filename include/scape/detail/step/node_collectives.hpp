@@ -26,7 +26,7 @@
 namespace scape::detail {
 
 //! C is the communicator within the node, and Between the one between the nodes.
-template <communicator C, communicator Between>
+template <communicator C, communicator Between = C>
 class node_collectives {
  public:
   using context_type = typename C::context_type;

@@ -4,5 +4,6 @@
 #include "cases/boost.hpp"
 #include "cases/damping.hpp"
 #include "cases/micro_batches.hpp"
+#include "cases/rate_falls.hpp"
 #include "cases/shares.hpp"
 #include "cases/warm_up.hpp"

@@ -9,6 +9,7 @@
 #include "cases/damping.hpp"
 #include "cases/message_memory.hpp"
 #include "cases/micro_batches.hpp"
+#include "cases/rate_falls.hpp"
 #include "cases/shares.hpp"
 #include "cases/warm_up.hpp"
 #include "support/raises.hpp"

@@ -64,6 +64,10 @@ nb::tuple addresses_of(auto const*... pointers) {
   return nb::make_tuple(reinterpret_cast<address>(pointers)...);
 }
 
+nb::tuple sized(auto span) {
+  return nb::make_tuple(reinterpret_cast<address>(span.data()), span.size());
+}
+
 constexpr char const* without_cuda =
     "scape was installed without CUDA, which needs nvcc 12.4 or later on the PATH";
 
@@ -241,6 +245,13 @@ NB_MODULE(_core, m) {
       .def("wait_for_masks", &optimizer::wait_for_masks, "stream"_a, without_gil)
       .def("forget_observed", &optimizer::forget_observed, "begin"_a, "end"_a, "stream"_a)
       .def("forget_norms", &optimizer::forget_norms, "stream"_a)
+      .def("restart_boosts", &optimizer::restart_boosts, "begin"_a, "end"_a, "stream"_a)
+      .def("boost_memory",
+           [](optimizer& self) {
+             auto const [boosts, drift] = self.boost_memory();
+             return nb::make_tuple(sized(boosts), sized(drift));
+           })
+      .def("reload_boosts", &optimizer::reload_boosts, "stream"_a, without_gil)
       .def("memory",
            [](optimizer const& self) {
              auto const s = self.memory();
@@ -251,9 +262,6 @@ NB_MODULE(_core, m) {
       .def("shard",
            [](optimizer const& self) {
              auto const s = self.shard();
-             auto const sized = [](auto span) {
-               return nb::make_tuple(reinterpret_cast<address>(span.data()), span.size());
-             };
              return nb::make_tuple(counts(s.boundaries.begin(), s.boundaries.end()), s.residual,
                                    sized(s.first_moment), sized(s.second_moment),
                                    sized(s.weight_residual), sized(s.ages));
@@ -309,6 +317,7 @@ NB_MODULE(_core, m) {
   m.def("relax_capture_mode", &relax_capture_mode);
 #endif
   m.def("warm_up_allowance", &scape::detail::warm_up_allowance, "parameters"_a);
+  m.def("factor_after_fall", &scape::detail::factor_after_fall, "last"_a, "now"_a);
   m.def("recipes", &recipes);
   m.def("pinned_bytes", pinned_bytes, "size"_a);
   m.def("device_problem", []() -> std::string {

@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <array>
 #include <concepts>
 #include <cstddef>
 #include <cstdint>
@@ -107,6 +108,10 @@ class optimizer {
   virtual void forget_observed(std::int64_t begin, std::int64_t end, address stream) = 0;
   //! See embedded_optimizer::forget_norms().
   virtual void forget_norms(address stream) = 0;
+  //! For the next three, see embedded_optimizer.
+  virtual void restart_boosts(std::int64_t begin, std::int64_t end, address stream) = 0;
+  [[nodiscard]] virtual std::array<std::span<std::byte>, 2> boost_memory() = 0;
+  virtual void reload_boosts(address stream) = 0;
 
   //! Whether the step that has begun, or else the next one, is delayed. It is then deliver(),
   //! check() and hand_over(), and the three calls after these on any thread or stream.
@@ -302,6 +307,16 @@ class optimizer_of final : public optimizer {
     optimizer_.forget_observed(context(stream), {begin, end});
   }
   void forget_norms(address stream) override { optimizer_.forget_norms(context(stream)); }
+  void restart_boosts(std::int64_t begin, std::int64_t end, address stream) override {
+    optimizer_.restart_boosts(context(stream), {begin, end});
+  }
+  [[nodiscard]] std::array<std::span<std::byte>, 2> boost_memory() override {
+    return optimizer_.boost_memory();
+  }
+  void reload_boosts(address stream) override {
+    select(stream);
+    optimizer_.reload_boosts(context(stream));
+  }
 
   [[nodiscard]] bool delays() const override { return optimizer_.delays(); }
   bool deliver(addresses weights, address stream) override {

@@ -6,6 +6,7 @@
 //! a step, a checkpoint loader, hierarchical sync over the framework's own collectives, the
 //! building blocks of resharding and regrouping, and the rules for channels and a warm-up's memory.
 
+#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -105,6 +106,26 @@ class embedded_optimizer {
     auto const& s = state();
     if (s.damping && s.damping->observes(s.slots.calls()))
       s.damping->forget(s.who(), ctx, elements);
+  }
+  //! Restarts the boosts of the matrices in `elements`. All ranks call it, between steps.
+  void restart_boosts(context_type const& ctx, index_range elements) {
+    if (auto const& s = state(); s.damping) s.damping->restart_boosts(s.who(), ctx, elements);
+  }
+  //! See damper::boost_memory(). Both parts are empty without damping.
+  [[nodiscard]] std::array<std::span<std::byte>, 2> boost_memory() {
+    auto const& s = state();
+    return s.damping ? s.damping->boost_memory() : std::array<std::span<std::byte>, 2>{};
+  }
+  //! Adopts what the caller has written to boost_memory(). Call it between steps. It blocks.
+  void reload_boosts(context_type const& ctx) {
+    auto& s = state();
+    if (!s.damping) return;
+    s.join(ctx);
+    s.wait_for_bases(ctx);
+    s.finish(ctx);
+    std::vector<std::byte> copy(s.damping->state().size());
+    state_type::runtime::copy(s.who(), copy.data(), s.damping->state().data(), copy.size());
+    s.damping->restore(s.who(), std::move(copy));
   }
   //! Leaves the gradients that the step has got so far out of step_state::least_square and
   //! most_square. Call it during a step with buckets, once the trainer has discarded them all.

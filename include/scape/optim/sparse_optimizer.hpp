@@ -21,6 +21,7 @@
 #include <scape/detail/optimizer/policy.hpp>
 #include <scape/detail/optimizer/serialization.hpp>
 #include <scape/detail/optimizer/state.hpp>
+#include <scape/detail/step/rate_falls.hpp>
 #include <scape/detail/step/step.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>
@@ -245,6 +246,8 @@ class sparse_optimizer {
 
   //! Learning rate and weight decay of the steps to come, in the order of the context's work. With
   //! buckets, a step's gradient_divisor, flush and shares must be set before its first gradient.
+  //! A rate below 1/16 of the group's last nonzero one scales weight_residual() by their ratio.
+  //! That call waits for a delayed step in flight.
   void set_arguments(context_type const& ctx, step_arguments const& arguments) {
     auto const op = state_.who("sparse_optimizer::set_arguments");
     detail::expect(!state_type::runtime::is_capturing(op, ctx), op,
@@ -258,6 +261,7 @@ class sparse_optimizer {
                    "the shares have changed within a step; set them before its first gradient");
     state_.expect_flush_settable(op, arguments.flush);
     resolved.weight_decay = policy::weight_decay(op, state_.config, arguments);
+    detail::follow_rates(op, ctx, state_, arguments);
     detail::note_arguments(state_, arguments);
     state_.set_shares(op, ctx, resolved.shares);
     state_.arguments.set(op, ctx, resolved, state_.trainer_state());

@@ -70,14 +70,14 @@ inline constexpr std::string_view master_section = "master weights";
 
 inline constexpr std::string_view residual_section = "residual", mean_section = "mean residual";
 inline constexpr std::string_view masks_section = "masks", second_moment_section = "second moment";
-inline constexpr std::string_view damping_section = "damping";
+inline constexpr std::string_view damping_section = "damping", rates_section = "learning rates";
 
 //! How a section of the optimizer state is distributed over the ranks.
 enum class spread : std::uint8_t {
   summed,   //!< each rank has its own full-length array; only the mean over the ranks matters
   sharded,  //!< every rank has its shard's elements
   masks,    //!< every rank has the same global masks, one after the other
-  bases     //!< every rank has the same bases of damping, and its own sketches
+  bases     //!< every rank has the same bases of damping or rates, and its own sketches
 };
 
 //! A backend's runtime::copy.

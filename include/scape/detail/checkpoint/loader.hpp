@@ -46,13 +46,13 @@ namespace scape::detail {
 struct stored_array {
   int source = 0;
   //! The index of the optimizer's section that receives the array. For a stored_flight it is the
-  //! number of sections, and for damping one more.
+  //! number of sections, for damping one more, and for the learning rates two more.
   std::size_t section = 0;
   route how = route::sharded;
   bool masks = false;       //!< the array holds masks, which are read whole or not at all
   std::size_t element = 0;  //!< bytes per element
   std::int64_t length = 0;
-  bool bases = false;  //!< the array holds the damping state, which is read whole
+  bool bases = false;  //!< the array holds the damping state or the rates, and is read whole
 };
 
 //! `bytes` holds an array's elements from index `first` on. For each run that overlaps them, calls
@@ -129,6 +129,9 @@ class basic_checkpoint_loader {
     if (shape_check::applies_to(*model_)) shapes_.emplace(*model_, refuses_swaps);
   }
 
+  //! Makes rates() return the saved learning rates: see last_rates.
+  void read_rates() noexcept { reads_rates_ = true; }
+
   //! Validates and records the header of old rank `source`, one of `sources` ranks, which held
   //! `part` of the model. It may be called more than once for the same rank.
   void describe(int source, int sources, model_part part, stored_header const& file) {
@@ -176,7 +179,7 @@ class basic_checkpoint_loader {
   //! bases may differ, so every node also reads the sections assigned to the first node.
   [[nodiscard]] bool takes_bases(int source, int target) const {
     auto const gives = [&](int to) { return plan().count(route::replicated, source, to) > 0; };
-    return reads_damping() &&
+    return (reads_damping() || reads_rates_) &&
            (gives(target) || (interrupted_ && gives(target % plan().to().ranks_per_node())));
   }
 
@@ -211,7 +214,8 @@ class basic_checkpoint_loader {
   void take(stored_array const& array, reshard_run const& piece, std::span<std::byte const> bytes) {
     // The buffer grows as data arrives, because the size that a file states may be corrupt.
     if (array.bases) {
-      auto& all = ranks_[at(array.source)].bases;
+      auto& from = ranks_[at(array.source)];
+      auto& all = array.section == sections_.size() + 1 ? from.bases : from.rates;
       all.insert(all.end(), bytes.begin(), bytes.end());
       return;
     }
@@ -309,6 +313,13 @@ class basic_checkpoint_loader {
   [[nodiscard]] std::vector<std::byte> const& damping_state() const noexcept {
     return damping_state_;
   }
+  //! The result is empty if the files have none.
+  [[nodiscard]] std::span<std::byte const> rates() const noexcept {
+    for (auto const& each : ranks_) {
+      if (!each.rates.empty()) return each.rates;
+    }
+    return {};
+  }
   //! Describes a tensor that the files have in another shape, or is empty.
   [[nodiscard]] std::string changed_shape() const { return shapes_ ? shapes_->warning() : ""; }
   [[nodiscard]] stored_flight take_flight() noexcept { return std::exchange(flight_, {}); }
@@ -319,7 +330,7 @@ class basic_checkpoint_loader {
     unsigned opened = 0;  // bit s is set once section s has been opened
     float unit = 1;       // rescales this rank's residual from the saved beta1 to the new one
     std::vector<mask_word> masks = {};  // collects the pieces until all have arrived
-    std::vector<std::byte> bases = {};
+    std::vector<std::byte> bases = {}, rates = {};
   };
   //! The geometry and masks that all old ranks with the same node part must agree on.
   struct known_part {
@@ -421,10 +432,11 @@ class basic_checkpoint_loader {
                                                      std::uint64_t size) {
     auto const shard = shard_length(source);
     if (name == master_section || name == rest_section) return owned_weights(source, name, size);
-    if (name == damping_section && reads_damping()) {
+    bool const is_rates = name == rates_section && reads_rates_;
+    if (is_rates || (name == damping_section && reads_damping())) {
       auto const words = static_cast<std::int64_t>(size / sizeof(float));
-      return {{source, sections_.size() + 1, route::replicated, /*masks=*/false, sizeof(float),
-               words, /*bases=*/true}};
+      return {{source, sections_.size() + (is_rates ? 2 : 1), route::replicated, /*masks=*/false,
+               sizeof(float), words, /*bases=*/true}};
     }
     if (auto const kind = stored_flight::kind_of(name); kind != stored_flight::none) {
       if (interrupted_) return {};
@@ -601,7 +613,7 @@ class basic_checkpoint_loader {
   std::optional<tensor_map> map_;
   std::optional<shape_check> shapes_;
   std::vector<int> lost_, heirs_;
-  bool interrupted_ = false, in_place_ = false;
+  bool interrupted_ = false, in_place_ = false, reads_rates_ = false;
 
   // The members below are valid once describe() has seen the first header.
   std::optional<reshard_plan> plan_;

@@ -81,6 +81,10 @@ struct step_config {
   [[nodiscard]] bool keeps_weights() const noexcept {
     return options.master_weights || options.format != wire::float32;
   }
+  //! Whether a sharp fall of a rate scales that difference. Deprecated options keep their bits.
+  [[nodiscard]] bool follows_rates() const noexcept {
+    return options.format != wire::float32 && fingerprint == 0;
+  }
   [[nodiscard]] residual_pointer residual_type() const noexcept {
     return residual_of(options.residual_format);
   }

@@ -59,6 +59,7 @@ template <communicator C>
   checkpoint_loader loader(op, {std::string(s.config.rule), o.lag, 0, 0, o.beta1}, s.model(),
                            s.where, sections_of(s), s.damping ? &s.damping->plan() : nullptr);
   if (s.binding.audits) loader.check_shapes(s.binding.refuses_swapped_shapes);
+  if (s.binding.audits && !s.rates.values().empty()) loader.read_rates();
   return loader;
 }
 
@@ -70,6 +71,7 @@ void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   s.resume(op, header.step, header.skipped);
   s.adopt_masks(op, loader.masks());
   if (s.damping) s.damping->restore(op, loader.damping_state());
+  s.rates.restore(loader.rates());
   s.loaded = loaded_facts<C>{loader.masks_hash(), header.whole_master_weights, loader.take_flight(),
                              next_loaded_changes<C>};
   s.origin = {};

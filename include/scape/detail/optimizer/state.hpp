@@ -27,6 +27,7 @@
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/delay_state.hpp>
 #include <scape/detail/optimizer/extra_memory.hpp>
+#include <scape/detail/optimizer/last_rates.hpp>
 #include <scape/detail/optimizer/lineage.hpp>
 #include <scape/detail/optimizer/loaded_facts.hpp>
 #include <scape/detail/optimizer/mask_history.hpp>
@@ -529,6 +530,7 @@ struct optimizer_state : optimizer_shape {
   step_notices<context_type> notices;
   std::unique_ptr<pace<context_type>> pacing;  //!< null until the first next_micro_batch()
   travelling_time time;
+  last_rates rates{config.follows_rates() ? at(layout.parameter_groups()) : 0};
 
   // State that only checkpointing and regroup() set.
   loaded_facts<C> loaded;

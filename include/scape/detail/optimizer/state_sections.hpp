@@ -60,6 +60,11 @@ template <communicator C>
     bases.element = sizeof(float);
     bases.copy = optimizer_state<C>::runtime::copy;
   }
+  if (auto const rates = s.rates.values(); s.binding.audits && !rates.empty()) {
+    // A section has writable bytes because loading uses it too, but a view is only read.
+    sections.emplace_back(rates_section, spread::bases,
+                          std::span(const_cast<float*>(rates.data()), rates.size()));
+  }
   return {s.where.part, std::move(header), std::move(sections)};
 }
 

@@ -209,6 +209,21 @@ class damper {
                                  skip};
     for_each_basis(op, ctx, std::ssize(matrices), job);
   }
+  //! Restarts the boosts and drift sums of the matrices in `range`.
+  SCAPE_COLD void restart_boosts(caller op, context_type const& ctx, index_range range) const {
+    for (auto const& m : plan_.touching(range)) {
+      runtime::run(op, ctx, restart_boost{&table()[&m - plan_.matrices.data()]});
+      for (auto* const sums : {drift(), drift() + plan_.projection_floats}) {
+        std::span const own(sums + m.projections, at(m.rows * m.directions));
+        runtime::enqueue_clear(op, ctx, std::as_writable_bytes(own));
+      }
+    }
+  }
+  //! Returns the parts of state() that depend on this rank's weights: the boosts, and the drift
+  //! sums. After changing them, pass a copy of the state to restore().
+  [[nodiscard]] std::array<std::span<std::byte>, 2> boost_memory() const noexcept {
+    return {state_.first(plan_.header.current()), state_.subspan(plan_.header.drift())};
+  }
   //! Returns the current window's drift sums of `m`, starting at `row`.
   [[nodiscard]] float* drift_from(damped_matrix const& m, std::int64_t row) const noexcept {
     return drift() + m.projections + row * m.directions;

@@ -93,6 +93,15 @@ struct set_matrix_arguments {
   }
 };
 
+//! Makes a matrix's next weight update set its boost, as the first one does.
+struct restart_boost {
+  damped_matrix* matrix;
+  SCAPE_HOST_DEVICE void operator()() const noexcept {
+    matrix->boost.peak_rate = 0;
+    matrix->boost.updates = 0;
+  }
+};
+
 //! The wire format of a damping basis. Each element is an 8-bit code, and decodes to a multiple of
 //! code * |code|. This quadratic scale preserves small elements when a direction has an outlier.
 struct basis_message {

@@ -45,7 +45,7 @@ namespace scape::testing::sites {
 using namespace std::chrono_literals;
 using clock = std::chrono::steady_clock;
 
-constexpr int ranks = 4, per_site = 2, victim = 3, healthy_steps = 3, steps = 6;
+constexpr int world_size = 4, per_site = 2, victim = 3, healthy_steps = 3, steps = 6;
 constexpr auto timeout = 10s;
 constexpr sparse_optimizer_options recommended{
     .ramp_steps = 2, .max_norm = 30, .buckets = 2, .delay = 1, .damping = 2};
@@ -90,7 +90,7 @@ struct slow_link : gloo_communicator {
     if (shared == nullptr || !is_between_ || shared->messages++ != shared->point) return;
     if (shared->what != task::hold && shared->what != task::hold_without_norms) return;
     shared->struck = clock::now();
-    await([&] { return shared->idle + shared->busy == ranks; });
+    await([&] { return shared->idle + shared->busy == world_size; });
   }
   bool is_between_;
 };
@@ -164,7 +164,7 @@ void compare_with_nccl(hierarchy<Host> hosts, ncclUniqueId const& id) {
   auto const weights = trained(mixed);
   CHECK(gather(ctx, mixed.between_nodes(), rank) == std::vector{rank % 2, rank % 2 + 2});
 
-  nccl_communicator job(id, rank, ranks);
+  nccl_communicator job(id, rank, world_size);
   CHECK(gather(ctx, job, rank) == std::vector{0, 1, 2, 3});
   auto nodes = make_hierarchy(job.native_handle(), per_site);
   CHECK(same_bits(weights, trained(nodes)));
@@ -177,7 +177,7 @@ void warm_up(board& shared, trainer<mixed_ranks>& r) {
   for (int t = 0; t < healthy_steps; ++t) r.plain_step();
   r.opt.synchronize();
   ++shared.ready;
-  await([&] { return shared.ready == ranks; });
+  await([&] { return shared.ready == world_size; });
   if (r.opt.rank() == victim) armed = &shared;
 }
 
@@ -233,7 +233,7 @@ void lose_a_site(board& shared, gloo_communicator& job, mixed_ranks& group) {
   }
   ++shared.done;
   if (group.rank() == victim) {  // A frozen process cannot free its memory, and must not help.
-    await([&] { return shared.done == ranks; });
+    await([&] { return shared.done == world_size; });
     std::raise(SIGKILL);
   }
   if (group.node() == 1) return;
@@ -276,7 +276,7 @@ TEST_CASE("process rank" * doctest::skip()) {
   auto& shared = *map_board(std::stoi(self.task));
   cudaSetDevice(self.rank);
   before_event = strike;
-  gloo_communicator job(shared.address.data(), self.rank, ranks, {.deadline = 120s});
+  gloo_communicator job(shared.address.data(), self.rank, world_size, {.deadline = 120s});
   if (shared.what == task::compare) return compare_with_nccl(split(job), self.id);
   if (shared.what == task::hold_without_norms) {
     auto with = make_staged_hierarchy(split(job));
@@ -311,7 +311,7 @@ class launcher {
     free_address().copy(shared_->address.data(), shared_->address.size() - 1);
     auto const id = what == task::compare ? nccl_unique_id() : ncclUniqueId{};
     bool const dies = what == task::kill || what == task::freeze;
-    for (int r = 0; int const status : run_processes(std::to_string(file_), ranks, id))
+    for (int r = 0; int const status : run_processes(std::to_string(file_), world_size, id))
       CHECK(status == (r++ == victim && dies ? SIGKILL : 0));
     return *shared_;
   }
@@ -329,13 +329,13 @@ void connect_as_documented(int local_rank, int rank, int size, std::int64_t n,
 }
 
 TEST_CASE("two sites over Gloo have the weights of NCCL alone") {
-  if (has_devices(ranks)) launcher().run(task::compare);
+  if (has_devices(world_size)) launcher().run(task::compare);
 }
 
 #ifdef SCAPE_TEST_WITH_MPI
 // Another test runs this case under mpiexec.
 TEST_CASE("two sites over MPI have the weights of NCCL alone" * doctest::skip()) {
-  if (!has_devices(ranks)) return;
+  if (!has_devices(world_size)) return;
   setenv("NCCL_SOCKET_IFNAME", "lo", 1);
   int argc = 0;
   char** argv = nullptr;
@@ -349,14 +349,14 @@ TEST_CASE("two sites over MPI have the weights of NCCL alone" * doctest::skip())
 #endif
 
 TEST_CASE("every device is idle while any message between the sites is held back") {
-  if (!has_devices(ranks)) return;
+  if (!has_devices(world_size)) return;
   launcher jobs;
   int const messages = jobs.run(task::count).messages;
   CHECK(messages >= 3);
   sweep points;
   for (int message = 0; message < messages; ++message) {
     CAPTURE(message);
-    if (!points.skips()) CHECK(jobs.run(task::hold, message).idle == ranks);
+    if (!points.skips()) CHECK(jobs.run(task::hold, message).idle == world_size);
   }
   // With the norms over NCCL, the kernel of the victim's neighbour waits, which this test can see.
   CHECK(jobs.run(task::hold_without_norms).busy > 0);
@@ -364,7 +364,7 @@ TEST_CASE("every device is idle while any message between the sites is held back
 
 TEST_CASE(
     "failure: after a kill or a frozen GPU in any phase, all ranks throw and a site regroups") {
-  if (!has_devices(ranks)) return;
+  if (!has_devices(world_size)) return;
   launcher jobs;
   int const events = jobs.run(task::count).events;
   CHECK(events >= 3);

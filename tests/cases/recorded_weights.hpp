@@ -3,7 +3,8 @@
 
 //! @file
 //! Every front end, topology and backend gives the weights and the saved state that 427423d gave.
-//! This file uses only that commit's public API. The program includes its make_hierarchy.
+//! Apart from one marked line, it uses only that commit's public API. The program
+//! includes its make_hierarchy.
 
 #include <doctest/doctest.h>
 
@@ -172,6 +173,7 @@ class training {
       opt->synchronize();
     }
     state = {};
+    detail::internals::part_state(*opt).rates.restore({});  // 427423d saved no learning rates.
     opt->save(state);
     auto weights = scramble(at(opt->report().skipped_steps));
     for (auto const tensor : weights_)

@@ -53,6 +53,7 @@ TEST_CASE("a call out of place is refused, and the step goes on unchanged") {
     take_step(want, gradient, backwards(l));
     auto const state = want.saved();
     auto& opt = r.optimizer;
+    opt.set_arguments(r.ctx, {});
     CHECK(rejects([&] { plain.optimizer.add_gradient(r.ctx, head, of_head); }, {"needs options"}));
     CHECK(rejects([&] { r.step(gradient); }, {"add_gradient() and finish_step()"}));
     opt.add_gradient(r.ctx, head, of_head);

@@ -133,6 +133,20 @@ def delays(optimizer: SparseOptimizer) -> bool:
     return optimizer._replica.delays()
 
 
+def has_norm(optimizer: SparseOptimizer) -> bool:
+    """Whether gradient_norm() describes a step. With a delay, it does not before the first."""
+    return optimizer._replica.has_norm
+
+
+def is_divided(optimizer: SparseOptimizer) -> bool:
+    """Whether micro_batches() has divided the coming step."""
+    return optimizer._replica.shares.total > 0
+
+
+def is_last_micro_batch(optimizer: SparseOptimizer) -> bool:
+    return optimizer._micro_batches.is_last_pass
+
+
 def is_joinable(optimizer: SparseOptimizer) -> bool:
     """Whether the optimizer has been in a Join, so that some ranks may take only its steps."""
     return optimizer._training.attendance is not None
@@ -230,7 +244,7 @@ def synced_name(optimizer: SparseOptimizer, tensor: torch.Tensor) -> str | None:
 
 
 class NormEstimate:
-    """Estimates the mean gradient's norm before an undelayed step, from a count sketch."""
+    """Estimates the mean gradient's norm from a count sketch, before an undelayed or first step."""
 
     def __init__(self, optimizer: SparseOptimizer, of_freed: bool) -> None:
         """`of_freed` also covers the gradients that overlap_backward frees during the backward
@@ -244,7 +258,7 @@ class NormEstimate:
             def observe(parameters: Any, batch: Any) -> None:
                 if not batch:
                     sketch.clear()
-                elif (owner := alive()) is not None and not delays(owner):
+                elif (owner := alive()) is not None and not (delays(owner) and has_norm(owner)):
                     sketch.add_batch(parameters, batch)
 
             self._observe = observe

@@ -20,9 +20,10 @@ from ._model.plain_sharding import ByGroup, PlainSharding
 from ._model.rank_local import RankLocal
 from ._model.recipe import describe, fit_to_groups, options_of
 from ._model.selection import Entry, entries_of
-from ._model.storage import expect_present
-from ._optimizer import join, recipe_parts
+from ._optimizer import delivery, recipe_parts
+from ._optimizer.averaging import add_second_optimizer
 from ._optimizer.checkpointer import Checkpointer
+from ._optimizer.join_hook import Hook
 from ._optimizer.micro_batches import MicroBatches
 from ._optimizer.parameter_change import train_new_parameters
 from ._optimizer.regrouper import Regrouper
@@ -31,12 +32,9 @@ from ._state.adamw import export_state
 from ._state.dcp import extend_default_planner
 from ._state.format import Part as Part  # was defined here
 from ._step import loss_scale
-from ._step.audit import listed
 from ._step.gradient_queue import CANNOT_DROP
-from ._step.life_cycle import Status
 from ._step.repeat import take_repeated_step
 from ._step.replica import Replica
-from ._step.second_optimizer import SecondOptimizer, named_parameters
 from ._step.step import take_step
 from ._step.worker import expect_no_capture
 from ._torch import internals
@@ -333,34 +331,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         the averaged gradients are not finite, they are set to None, so that `optimizer` skips too.
         On GPUs its step waits for the device to find out. A recipe's delay is turned off.
         """
-        if not recipe_parts.can_leave_off(self._training, "delay"):
-            raise ValueError(
-                "scape: average_gradients() waits for the network in every step, and needs that "
-                "step's norm and decision to skip, so it does not work with delay"
-            )
-        if self._replica.regrouped:
-            raise ValueError("scape: average_gradients() does not work together with regroup()")
-        known = [second.optimizer for second in self._replica.second]
-        if isinstance(optimizer, SparseOptimizer) or optimizer in known:
-            raise ValueError("scape: the gradients of this optimizer are averaged already")
-        theirs = [p for group in optimizer.param_groups for p in group["params"]]
-        in_both = set(theirs)
-        if both := [p.name for p in self._training.parameters if p.listed and p.tensor in in_both]:
-            raise ValueError(f"scape: both optimizers have {listed(both)}")
-        if self._training.declared.names_any(theirs):
-            raise ValueError(
-                "scape: split and tied do not extend to a second optimizer; make its parameters "
-                "DTensors, or leave them to this one"
-            )
-        own, replicas = self._training.rank_local.tensors(theirs), self._replica.replicas
-        model = self._training.rank_local.model
-        for p, name in named_parameters(optimizer, model).items():
-            if p not in own:
-                expect_present(p, name)
-        recipe_parts.leave_off(self._training, "delay", "average_gradients() waits in every step")
-        self._replica.copy_from_first(local(p) for p in theirs if p not in own)
-        factor = self._training.options.gradient_divide_factor or replicas.size
-        self._replica.add_second(SecondOptimizer(optimizer, replicas, own, factor, model))
+        add_second_optimizer(self._training, optimizer, isinstance(optimizer, SparseOptimizer))
 
     @property
     def overlap_backward(self) -> bool:
@@ -387,8 +358,9 @@ class SparseOptimizer(torch.optim.Optimizer):
 
         Every rank calls it once before each `step`, with the same arguments. In the loop, call
         `backward` on the micro-batch's mean loss, without dividing that by `count` and without
-        `no_sync`. The step then uses the mean gradient of all `count` micro-batches. It refuses a
-        backward pass after the loop, unless this optimizer's `zero_grad` has discarded the batch.
+        `no_sync`. The step then uses the mean gradient of all `count` micro-batches. A loop may take
+        indices ahead, as a DataLoader does, if it runs one backward pass for each. Any other pass
+        outside the loop is refused, unless this optimizer's `zero_grad` has discarded the batch.
 
         The ranks of a node or an FSDP2 group get equally many, so `count` must be a multiple of
         their number. Tensor-parallel ranks and pipeline stages get the same indices. The call sends
@@ -401,7 +373,7 @@ class SparseOptimizer(torch.optim.Optimizer):
 
         Raises:
             ValueError: if `count` cannot be divided, or `shares` is invalid.
-            RuntimeError: if the step already has gradients of another division.
+            RuntimeError: if the step already has gradients.
         """
         return self._micro_batches.begin(count, shares, self.no_sync)
 
@@ -410,6 +382,8 @@ class SparseOptimizer(torch.optim.Optimizer):
     ) -> JoinHook:
         """Lets torch's `Join([optimizer], scheduler=...)` handle ranks with unequally many batches.
         A rank that has run out takes the others' steps without gradients, at their learning rates.
+        When the block ends, all ranks get the last one's values of the parameters and buffers that
+        differ, which needs `model` for those that are not trained.
 
         Args:
             scheduler: one or several, which catch up with the furthest rank's when the block ends.
@@ -420,35 +394,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         Raises:
             ValueError: after `average_gradients`, or for that average with `overlap_backward`.
         """
-        training = self._training
-        if self._replica.second or training.leader is not None:
-            raise ValueError(
-                "scape: Join cannot take the steps of a second optimizer; do not call "
-                "average_gradients(), and with also_steps give Join only the first optimizer"
-            )
-        if not divide_by_initial_world_size:
-            if not recipe_parts.can_leave_off(training, "overlap_backward"):
-                raise ValueError(
-                    "scape: overlap_backward scales gradients before the active ranks are known, "
-                    "so it needs divide_by_initial_world_size=True"
-                )
-            recipe_parts.leave_off(training, "overlap_backward", "Join divides by the active ranks")
-        schedulers, optimizers = join.schedulers_of(scheduler), [self, *self._followers]
-        attendance = training.attendance or join.Attendance(self._replica.replicas)
-        training.attendance, attendance.divides_by_all = attendance, divide_by_initial_world_size
-
-        def step() -> None:
-            with attendance.absent([p.tensor for opt in optimizers for p in opt._training.parameters]):
-                for optimizer in optimizers:
-                    optimizer._training.send_no_gradients()
-                self.step()
-
-        return join.Hook(step, lambda: self._end_join(attendance, schedulers))
-
-    @on_own_device
-    def _end_join(self, attendance: join.Attendance, schedulers: list[Any]) -> None:
-        if attendance.end([opt._replica for opt in (self, *self._followers)], schedulers):
-            self.deliver()
+        return Hook(self._training, scheduler, divide_by_initial_world_size)
 
     @property
     def join_device(self) -> torch.device:
@@ -511,36 +457,13 @@ class SparseOptimizer(torch.optim.Optimizer):
         return loss
 
     @torch.compiler.disable
-    @torch.no_grad()
-    @on_own_device
     def deliver(self) -> None:
         """With `delay`, applies the changes of the step in flight, also those of `also_steps`: for
         the last evaluation and the final model. Every rank calls it, between steps. Training may go
         on, and its next gradient is taken at the new weights. Without such a step it does nothing.
         If the script has replaced the weights since that step, they stay as they are. Otherwise
         the post-step hooks that wrote to the weights after that step run again."""
-        if self._replica.status is Status.LEFT:
-            return
-        self._replica.expect_working()
-        optimizers = [opt for opt in (self, *self._followers) if opt._replica.in_flight]
-        for optimizer in optimizers:
-            expect_no_capture(self._training.device)
-            optimizer._replica.settle(None if optimizer._replica.is_emptied else "deliver()")
-            optimizer._training.follow_groups()
-            for parameter_set in optimizer._replica.parameter_sets:
-                parameter_set.table.expect_unchanged()
-        changed = [opt for opt in optimizers if not opt._replica.edits.finds_replaced()]
-        for optimizer in changed:
-            optimizer._training.step_hooks.before_update(optimizer._training.parameters)
-        for optimizer in optimizers:
-            optimizer._replica.notice_edits(is_last=True)
-            optimizer._replica.deliver()
-            optimizer._replica.edits.after_step()
-            optimizer._replica.edits.warn()
-        if optimizers:
-            self._replica.end_call()
-        for optimizer in changed:
-            optimizer._training.step_hooks.repeat(optimizer, optimizer._replica.audit)
+        delivery.deliver(self._training)
 
     @torch.no_grad()
     @on_own_device
@@ -655,6 +578,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         if take_repeated_step([opt._replica for opt in optimizers]):
             return
         self._micro_batches.before_step()
+        self._training.notify_join_of_begin()
         self._training.notify_join()
         for optimizer in () if flush else optimizers:
             train_new_parameters(optimizer._training)
@@ -665,6 +589,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         max_norm, attendance = self._training.max_norm(), self._training.attendance
         if attendance is not None:
             requests, max_norm = attendance.follow(requests, max_norm)
+        for optimizer, request in zip(optimizers, () if flush else requests):
+            optimizer._training.before_step(request.settings)
         take_step(requests, max_norm, getattr(self, "grad_scale", None), flush)
         for optimizer in optimizers:
             if attendance is not None:
@@ -698,9 +624,10 @@ class SparseOptimizer(torch.optim.Optimizer):
             self._training.found_inf = flag.zero_()
 
     def gradient_norm(self) -> torch.Tensor:
-        """report()["gradient_norm"] as a new tensor on the weights' device. Does not wait."""
+        """report()["gradient_norm"] as a new tensor on the weights' device. It waits only for a
+        run's first step, if that is delayed."""
         norm = self._replica.gradient_norm()
-        return norm.zero_() if self._training.has_skipped_by_norm() else norm
+        return norm.zero_() if self._training.has_skipped_by_norm(norm) else norm
 
     @on_own_device
     def report(self) -> dict[str, float]:
@@ -708,17 +635,18 @@ class SparseOptimizer(torch.optim.Optimizer):
         sent, the bytes that this rank received, whether it was skipped and how many were so far, the
         norm of the mean gradient (0 if skipped or without max_grad_norm), and milliseconds by phase.
         On GPUs it waits for the step, and the times are those of enqueuing it. With `delay` it
-        describes the last step that was delivered, and does not wait for the one in flight.
+        describes the last step that was delivered, and does not wait for the one in flight. Until
+        a step has been delivered, it waits for the norm of that one.
 
         After `micro_batches`, "micro_batches_0", "micro_batches_1" and so on are the ranks' counts.
         With `ranks_per_node`, "bytes" came from other nodes, and "node_bytes" and "node_ms" are of
         the dense collectives within the node.
 
         Below a density of 1, or with quantization, the norm is an estimate: that of what was sent,
-        kept within the range that the ranks' own norms before clipping allow. It is 0 once a script
-        has read it, discarded its gradients and made new ones, until the next step."""
+        kept within the range that the ranks' own norms before clipping allow. If a script skips
+        steps because of it, it is 0 until the next step."""
         report = self._replica.report()
-        if report["gradient_norm"] and self._training.has_skipped_by_norm():
+        if (norm := report["gradient_norm"]) and self._training.has_skipped_by_norm(norm):
             report["gradient_norm"] = 0.0
         return report
 

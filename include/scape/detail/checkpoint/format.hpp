@@ -202,8 +202,13 @@ void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
   for (auto const& section : sections) offset = std::max(offset, version_offset_of(section.name));
   to.value(version + offset);
   write_header(to, version, header);
-  to.value(std::int64_t{std::ssize(sections)});
+  auto const says_something = [](checkpoint_section const& section) {
+    return section.name != rates_section ||
+           std::ranges::any_of(section.bytes, [](std::byte b) { return b != std::byte{}; });
+  };
+  to.value(std::int64_t{std::ranges::count_if(sections, says_something)});
   for (auto const& section : sections) {
+    if (!says_something(section)) continue;
     to.text(section.name);
     to.value(std::uint64_t{section.bytes.size()});
     for_each_piece(who, section.copy, std::as_bytes(section.bytes),

@@ -530,7 +530,8 @@ struct optimizer_state : optimizer_shape {
   step_notices<context_type> notices;
   std::unique_ptr<pace<context_type>> pacing;  //!< null until the first next_micro_batch()
   travelling_time time;
-  last_rates rates{config.follows_rates() ? at(layout.parameter_groups()) : 0};
+  last_rates rates{config.follows_rates() && model().size() > 0 ? at(layout.parameter_groups())
+                                                                : 0};
 
   // State that only checkpointing and regroup() set.
   loaded_facts<C> loaded;

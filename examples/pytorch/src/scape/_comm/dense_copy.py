@@ -143,12 +143,13 @@ def copy_from_first(
     between: dist.ProcessGroup | None,
     within: dist.ProcessGroup | None,
     tensors: Iterable[torch.Tensor],
+    first: int = 0,
 ) -> None:
-    """Collective. Gives all `replicas` rank 0's `tensors`, and sends only those that differ.
+    """Collective. Gives all `replicas` the `tensors` of rank `first`, where they differ.
     `within` is this rank's node, if there are nodes, and `between` has its position in each."""
     device = replicas.memory.device
     if replicas.nccl or mailbox_of(between) is None:
-        return replicas.broadcast_all(tensors)
+        return replicas.broadcast_all(tensors, first)
     received, unequal = replicas.received, replicas.unequal([*tensors])
     goes_sliced = [False] * len(unequal)
     if sum(t.numel() * t.element_size() for t in unequal) > FIRST_PIECE_BYTES:
@@ -156,17 +157,19 @@ def copy_from_first(
         can = [can_slice(tensor, None if within is None else device) for tensor in unequal]
         goes_sliced = [*map(operator.and_, can, replicas.same(can))]
     long = [*compress(unequal, goes_sliced)]
-    replicas.broadcast_all(compress(unequal, map(operator.not_, goes_sliced)), compares=False)
+    short = compress(unequal, map(operator.not_, goes_sliced))
+    replicas.broadcast_all(short, first, compares=False)
     replicas.received = received
     if not long:
         return
     comm, node = Communicator(between, device), within and Communicator(within, device)
     position, size = (node.rank, node.size) if node else (0, 1)
-    if node and comm.rank == 0:
-        node.broadcast_all(long)
+    source, in_node = divmod(first, size)
+    if node and comm.rank == source:
+        node.broadcast_all(long, in_node)
     slices = [slice_of(tensor, position, size) for tensor in long]
-    what = "sending rank 0's weights" + f", 1 of {size} slices" * (size > 1)
-    progress = Progress(what, sum(map(len, slices))) if replicas.rank == 0 else None
-    send_vectors(comm, slices, 0, range(1, comm.size), progress)
-    if node and comm.rank > 0:
+    what = f"sending rank {first}'s weights" + f", 1 of {size} slices" * (size > 1)
+    progress = Progress(what, sum(map(len, slices))) if replicas.rank == first else None
+    send_vectors(comm, slices, source, [r for r in range(comm.size) if r != source], progress)
+    if node and comm.rank != source:
         share_slices(node, long)

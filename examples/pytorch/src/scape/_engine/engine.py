@@ -166,6 +166,14 @@ class Engine:
         and the norm are then undefined."""
         return self._comm.at(self.core.intact(self.stream()), 1).view(torch.bool)
 
+    @property
+    def quantizes(self) -> bool:
+        return bool(self._options["wire"] != "float32")
+
+    @property
+    def measures_norm(self) -> bool:
+        return bool(self._options["max_norm"])
+
     def set_max_norm(self, max_norm: float) -> None:
         """Sets the clipping threshold. A delayed step in flight keeps the old threshold."""
         if max_norm != self._options["max_norm"]:

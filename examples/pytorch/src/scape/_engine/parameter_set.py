@@ -304,14 +304,32 @@ class ParameterSet:
         self._write_weights()
 
     def forget(self, i: int) -> None:
-        """Resets the moments, staleness, step count and error-feedback residual of parameter
-        `i`."""
+        """Resets all that parameter `i` has from earlier steps, except its damping basis."""
         engine = self.engine
+        kept = [engine.first_moment, engine.second_moment, engine.ages, engine.weight_residual]
         for state, _ in self._owned(i):
-            for values in (engine.first_moment, engine.second_moment, engine.ages):
+            for values in kept:
                 values[state] = 0
         engine.steps[i] = 0
+        engine.core.restart_boosts(*self._offsets[i : i + 2], engine.stream())
+        self.withheld.discard(i)
         self.clear_residual(i)
+
+    def scale_quantization_error(self, group: int, factor: float) -> None:
+        """Scales what the weights of a parameter group still lack of their earlier updates."""
+        if not self.engine.quantizes:
+            return
+        for i in (i for i, p in enumerate(self.parameters) if p.group == group):
+            for state, _ in self._owned(i):
+                self.engine.weight_residual[state] *= factor
+
+    def share_boosts(self, source: int) -> None:
+        """Collective. Gives all ranks of `comm` the boosts of its rank `source`."""
+        if (engine := self.engine).damping:
+            engine.core.reload_boosts(engine.stream())  # It waits for the bases' all-gather.
+            views = [self.comm.at(*part) for part in engine.core.boost_memory()]
+            Communicator(self.comm.group, self.table.device).broadcast_all(views, source)
+            engine.core.reload_boosts(engine.stream())
 
     def clear_residual(self, i: int) -> None:
         self.engine.clear_residual(slice(self._offsets[i], self._offsets[i + 1]))
@@ -364,18 +382,21 @@ class ParameterSet:
     @contextmanager
     def _holding(self, held: Held) -> Iterator[None]:
         """Keeps the `held` parameters unchanged across the block. Late updates that error feedback
-        delivers to them go to their master weights instead."""
+        delivers to them go to their master weights instead.
+
+        A damped matrix loses them. Its master weights' lead would be sent and boosted again in
+        every step, and so grow without bound."""
         engine = self.engine
         # Without a weight residual the sync is lossless, so no update arrives late.
         frozen, still = held if engine.weight_residual_kept else Held()
-        self.withheld.update(i for i in frozen if engine.spans[i].sparse)
+        self.withheld.update(i for i in frozen if engine.spans[i].sparse and not self.is_damped(i))
         before = {i: self._weights(i).clone() for i in still if engine.has_moved}
         try:
             yield
         finally:  # Even a step that fails may have updated some shards.
             engine.has_moved |= len(still) < len(self.parameters)
             for i, old in before.items():
-                for state, own in self._owned(i):
+                for state, own in () if self.is_damped(i) else self._owned(i):
                     engine.weight_residual[state] += self._weights(i)[own].float() - old[own]
                 self._weights(i).copy_(old)
 

@@ -156,8 +156,10 @@ class Checkpointer:
             return present.union(training.tracker.new_tensors())
         entries = named_entries(training.optimizer.param_groups, training.rank_local.model)
         names = {p: name for name, p, _ in entries}
-        kept = {p for p in present if names[p] not in untrained}
-        return kept.union(p for p, name in names.items() if name in trained) or present
+        # A frozen parameter may have the name of a trained one, as in two towers of one class.
+        kept = {p for p in present if names[p] in trained or names[p] not in untrained}
+        missing = trained - {names[p] for p in kept}
+        return kept.union(p for p, name in names.items() if name in missing) or present
 
     def _load(self, state_dict: Any, inherited: Callable[[Any], None]) -> None:
         training, replica = self._training, self._replica

@@ -15,7 +15,7 @@ from contextlib import contextmanager, nullcontext
 from itertools import islice
 
 import torch
-from torch.distributed.algorithms.join import Join, JoinHook
+from torch.distributed.algorithms.join import Join
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from .._comm.communicator import Communicator
@@ -27,6 +27,7 @@ from .._step.division import Shares
 from .._step.gradient_queue import free_gradient, get_gradient
 from .._step.replica import Replica
 from .._step.step import Request
+from .._torch import internals
 
 
 class Attendance:
@@ -49,14 +50,27 @@ class Attendance:
     def notify(self, optimizer: torch.optim.Optimizer) -> None:
         """Tells the ranks that have run out of the next step, before any of it is sent."""
         if not (self._has_notified or self._has_run_out):
+            self._notify(optimizer)
             self._has_notified = True
-            try:
-                expect_working(self._comm.group, self._comm.carrier)
-                Join.notify_join_context(optimizer)
-            except RuntimeError as error:
-                # The error of throw_on_early_termination passes unchanged.
-                with guarded(self._comm.group) if is_peer_lost(error) else nullcontext():
+
+    def throw_if_ended(self, optimizer: torch.optim.Optimizer) -> None:
+        """Collective with throw_on_early_termination, whose error it raises if a rank has run out.
+        Otherwise it does nothing."""
+        if internals.join_throws(optimizer):
+            self._notify(optimizer)
+
+    def _notify(self, optimizer: torch.optim.Optimizer) -> None:
+        try:
+            expect_working(self._comm.group, self._comm.carrier)
+            Join.notify_join_context(optimizer)
+        except RuntimeError as error:
+            if is_peer_lost(error):
+                with guarded(self._comm.group):
                     raise
+            # DDP throws in the forward pass, so its scripts expect no gradients of this batch.
+            for p in _parameters(optimizer) if internals.join_throws(optimizer) else ():
+                free_gradient(p)
+            raise
 
     def follow(self, requests: Sequence[Request], max_norm: float) -> tuple[list[Request], float]:
         """Collective. Returns the step's requests and clipping limit with the leading rank's
@@ -128,6 +142,10 @@ class Attendance:
         return self._rows
 
 
+def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[torch.Tensor]:
+    return (p for group in optimizer.param_groups for p in group["params"])
+
+
 def _groups_of(values: Sequence[float]) -> Iterator[Settings]:
     for first in range(0, len(values), len(Settings._fields)):
         *numbers, maximize, damping = values[first : first + len(Settings._fields)]
@@ -149,16 +167,3 @@ def schedulers_of(given: object) -> list[LRScheduler]:
 
 def can_catch_up(scheduler: object) -> bool:
     return hasattr(scheduler, "last_epoch") and not isinstance(scheduler, ReduceLROnPlateau)
-
-
-class Hook(JoinHook):  # type: ignore[misc]
-    """Join calls `step` for each step that this rank's script does not take, and finally `end`."""
-
-    def __init__(self, step: Callable[[], None], end: Callable[[], None]) -> None:
-        self._step, self._end = step, end
-
-    def main_hook(self) -> None:
-        self._step()
-
-    def post_hook(self, is_last_joiner: bool) -> None:
-        self._end()

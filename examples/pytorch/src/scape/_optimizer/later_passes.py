@@ -15,9 +15,16 @@ from functools import partial
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from .._step.backward import BackwardHooks
 from .._step.division import Shares
 from .._step.torch_guards import consumer_of
 from .training import Training
+
+LATE_PASS = (
+    "scape: a backward pass came after the loop over micro_batches(), and would be scaled like a "
+    "micro-batch. Run it inside the loop, or call the optimizer's zero_grad() before it, which "
+    "discards the divided batch. A loop that fetches ahead must run one pass per index"
+)
 
 
 class LaterPasses:
@@ -28,7 +35,9 @@ class LaterPasses:
         self._trainings = training, *training.followers
         self._is_discarded = self._has_run = self._is_ordinary = False
         self._handles: list[RemovableHandle] = []
-        weakref.finalize(self, _remove, self._handles)
+        self._hooks = [each.hooks for each in self._trainings if each.hooks]
+        weakref.finalize(self, _remove, self._handles, self._hooks)
+        _name_late_passes(self._hooks, LATE_PASS)
         self._taken = self._gradients_taken()
         # The hooks of overlap_backward count the gradients that they take.
         self._watch(tensor for tensor in self._tensors() if id(tensor) not in consumer_of)
@@ -37,6 +46,7 @@ class LaterPasses:
         """Call it after the optimizer's zero_grad()."""
         if self._is_current() and not self._is_discarded:
             self._is_discarded = True
+            _name_late_passes(self._hooks, None)
             self._watch(tensor for tensor in self._tensors() if id(tensor) in consumer_of)
 
     def check(self) -> None:
@@ -50,11 +60,7 @@ class LaterPasses:
             )
         has_run = self._has_run or self._gradients_taken() != self._taken
         if has_run and self._is_current() and not self._is_discarded:
-            raise RuntimeError(
-                "scape: a backward pass came after the loop over micro_batches(), and would be "
-                "scaled like a micro-batch. Run it inside the loop, or call the optimizer's "
-                "zero_grad() before it, which discards the divided batch"
-            )
+            raise RuntimeError(LATE_PASS)
 
     def note_gradient(self) -> None:
         self._has_run = True
@@ -68,7 +74,7 @@ class LaterPasses:
         return replica.shares is self._division and not replica.interrupted
 
     def _gradients_taken(self) -> int:
-        return sum(each.hooks.gradients_taken() for each in self._trainings if each.hooks)
+        return sum(each.gradients_taken() for each in self._hooks)
 
     def _tensors(self) -> Iterator[torch.Tensor]:
         """Yields the parameters whose gradients get the divisor."""
@@ -88,6 +94,12 @@ def _on_gradient(passes: weakref.ref[LaterPasses], _tensor: torch.Tensor) -> Non
         alive.note_gradient()
 
 
-def _remove(handles: list[RemovableHandle]) -> None:
+def _name_late_passes(hooks: list[BackwardHooks], error: str | None) -> None:
+    for each in hooks:
+        each.late_pass = error
+
+
+def _remove(handles: list[RemovableHandle], hooks: list[BackwardHooks]) -> None:
+    _name_late_passes(hooks, None)
     for handle in handles:
         handle.remove()

@@ -9,6 +9,7 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -16,14 +17,20 @@ import torch.distributed as dist
 
 from .._comm.topology import Ranks, ranks_of
 from .._model.parallel import is_distributed, split_ranks
+from .._model.parameters import local
 from .._step import loss_scale
 from .._step.division import Shares, divide
 from .._step.gradient_queue import get_gradient
+from .._step.stopwatch import Mark
+from .fetch_ahead import PassCounter, gradient_versions
 from .later_passes import LaterPasses
 from .training import Training
 
 NoSync = Callable[[], AbstractContextManager[None]]
 Loop = Generator[int, None, None]
+
+# This attribute marks a gradient that a step has used. If it is still there, it has been zeroed.
+_USED = "_scape_used"
 
 
 class Teams(NamedTuple):
@@ -107,6 +114,22 @@ def _has_gradients(training: Training) -> bool:
     return any(get_gradient(p.tensor) is not None for p in training.parameters)
 
 
+def _gradients(training: Training) -> Iterator[torch.Tensor]:
+    return (g for p in training.parameters if (g := get_gradient(p.tensor)) is not None)
+
+
+def _has_earlier_pass(training: Training) -> bool:
+    """Whether a backward pass has left gradients since the last step. It waits for the device only
+    if there are gradient tensors that no divided step has used."""
+    unused = [g for g in _gradients(training) if not hasattr(g, _USED)]
+    return any(local(g).to_dense().any() for g in unused)
+
+
+def _progress(training: Training) -> list[int]:
+    """Returns numbers that change with a backward pass. Under FSDP2 that may leave no gradient."""
+    return [training.hooks.passes] if training.hooks else gradient_versions(training)
+
+
 class MicroBatches:
     """Divides the steps of one optimizer."""
 
@@ -116,6 +139,10 @@ class MicroBatches:
         self._left = 0  # The number of this step's indices that the script has yet to take.
         self._has_zeroed = False  # Whether zero_grad() was called since the loop began.
         self._later: LaterPasses | None = None
+        # These two are set if the script has asked for a second index before its first pass. The
+        # second has the passes that had run when the iterator ended, and the iterator's marks.
+        self._ahead: PassCounter | None = None
+        self._at_end: tuple[int, list[Mark]] | None = None
         # A loop is open until it ends, or until the script drops its iterator, as `break` does.
         self._open: weakref.ref[Loop] | None = None
 
@@ -137,7 +164,13 @@ class MicroBatches:
                 "scape: this step already has gradients of another division; call micro_batches() "
                 "once per step, before the first backward pass"
             )
+        if not has_begun and _has_earlier_pass(training):
+            raise RuntimeError(
+                "scape: this step already has gradients, which would be scaled like a micro-batch; "
+                "run every backward pass inside the loop over micro_batches(), or call zero_grad()"
+            )
         self._close_loop()
+        self._end_counting()
         self._later = None
         for each in training, *training.followers:
             for second in each.replica.second:
@@ -156,12 +189,25 @@ class MicroBatches:
     def note_zeroed(self) -> None:
         """Call it after the optimizer's zero_grad()."""
         self._has_zeroed = True
+        if self._ahead is not None:
+            self._ahead.note_zeroed()
+            if self._ahead.count and self._ahead.on_last is not None:
+                self._ahead.on_last()
         if self._later is not None:
             self._later.note_discarded()
+
+    @property
+    def is_last_pass(self) -> bool:
+        """Whether no further micro-batch follows the one that the script is computing."""
+        ahead = self._ahead
+        return self._left == 0 if ahead is None else ahead.count >= ahead.passes - 1
 
     def before_step(self) -> None:
         """Raises or warns unless the step's backward passes are those of its division."""
         was_open = self._close_loop()
+        self._check_count()
+        for gradient in _gradients(self._training) if self._training.replica.shares.total else ():
+            setattr(gradient, _USED, True)
         if self._later is not None:
             if was_open and self._has_zeroed and _has_gradients(self._training):
                 self._later.note_gradient()  # The gradients may be those of an ordinary batch.
@@ -210,35 +256,81 @@ class MicroBatches:
         return Shares(by_replica, count / (replicas * teams.fsdp_size), count)
 
     def _loop(self, division: Shares, indices: range, no_sync: NoSync) -> Loop:
-        training, self._has_zeroed, is_listed = self._training, False, False
+        self._has_zeroed, is_whole = False, False
         try:
             yield from self._timed(indices, no_sync)
-            # A script that has only made a list of the indices runs their passes afterwards.
-            is_listed = bool(indices) and not (self._has_zeroed or _has_gradients(training))
+            is_whole = True
         finally:  # The script may also break out of the loop.
-            self._open = None
-            if training.replica.shares is division and not is_listed:
-                self._later = LaterPasses(training)
-                if self._has_zeroed and not _has_gradients(training):
-                    self._later.note_discarded()
-        if is_listed and not (training.replica.repeats or training.replica.interrupted):
-            training.replica.audit.warn(
-                "no backward pass has run in the loop over micro_batches(), so this rank's speed "
-                "is not measured, and later passes count as its micro-batches; run each pass "
-                "inside that loop"
+            self._open, ahead = None, self._ahead
+            if ahead is None or not is_whole or ahead.count >= ahead.passes:
+                self._watch_later_passes(division)
+            elif ahead.count:
+                ahead.on_last = partial(self._watch_later_passes, division)
+            # A script that has made a list of the indices may run any passes for them.
+
+    def _watch_later_passes(self, division: Shares) -> None:
+        training = self._training
+        self._end_counting()
+        if training.replica.shares is division:
+            self._later = LaterPasses(training)
+            if self._has_zeroed and not _has_gradients(training):
+                self._later.note_discarded()
+
+    def _check_count(self) -> None:
+        replica, ahead = self._training.replica, self._ahead
+        before_end = self._at_end[0] if self._at_end else 0
+        self._end_counting()
+        if ahead is None or replica.repeats or replica.interrupted or not replica.shares.total:
+            return
+        if ahead.count != ahead.passes and (ahead.count > before_end or not ahead.count):
+            replica.audit.warn(
+                f"the script has taken {ahead.passes} indices of micro_batches() ahead, and then "
+                f"run {ahead.count} backward passes. All count as its micro-batches; to have them "
+                "checked and timed, run one pass per index",
+                "passes ahead",
             )
 
-    def _timed(self, indices: range, no_sync: NoSync) -> Iterator[int]:
+    def _end_counting(self) -> None:
+        ahead, at_end, self._ahead, self._at_end = self._ahead, self._at_end, None, None
+        if ahead is None:
+            return
+        ahead.close()
+        if at_end is None or not ahead.count:
+            return
+        stopwatch = self._training.replica.pace.stopwatch
+        if ahead.count == at_end[0]:  # The first micro-batch just left no gradient.
+            stopwatch.note_step(at_end[1])
+        elif ahead.count == ahead.passes:
+            stopwatch.note_step(ahead.marks)
+
+    def _marker(self) -> Callable[[bool], Mark]:
+        """Returns a function that marks the end of a pass, and is told whether that is the last."""
         replica = self._training.replica
-        stopwatch, worker = replica.pace.stopwatch, replica.queue and replica.queue.worker
-        marks = [stopwatch.mark()]
+        worker = replica.queue and replica.queue.worker
+        waited = worker.waited if worker else 0
+
+        def mark(is_last: bool) -> Mark:
+            nonlocal waited
+            before, waited = waited, worker.waited if worker else 0
+            # Only a pass that sends can be held up by other replicas.
+            sends = is_last and not replica.delays()
+            return replica.pace.stopwatch.mark(waited - before if sends else 0)
+
+        return mark
+
+    def _timed(self, indices: range, no_sync: NoSync) -> Iterator[int]:
+        training, mark, before = self._training, self._marker(), _progress(self._training)
+        marks = [mark(False)]
         for i in indices:
-            is_last, waited = i == indices[-1], worker.waited if worker else 0
+            is_last = i == indices[-1]
             self._left = indices[-1] - i
             with nullcontext() if is_last else no_sync():
                 yield i
-            # Only a pass that sends can be held up by other replicas.
-            sends = worker and is_last and not replica.delays()
-            marks.append(stopwatch.mark(worker.waited - waited if worker and sends else 0))
-        if not indices or _has_gradients(self._training):
-            stopwatch.note_step(marks)
+            marks.append(mark(is_last))
+            if i == indices[0] and not self._has_zeroed and _progress(training) == before:
+                passes, own_mark = len(indices), self._marker()
+                self._ahead = PassCounter(training, passes, no_sync(), marks[0], own_mark)
+        if self._ahead is not None:
+            self._at_end = self._ahead.count, marks
+        elif not indices or _has_gradients(training):
+            training.replica.pace.stopwatch.note_step(marks)

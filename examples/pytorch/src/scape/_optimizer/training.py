@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import wraps
@@ -32,7 +32,7 @@ from .._model.plain_sharding import PlainSharding
 from .._model.rank_local import RankLocal
 from .._regroup.admission import within_replica
 from .._regroup.lineage import Lineage, random_id
-from .._state.format import KEY
+from .._state.entries import new_entry
 from .._step import loss_scale
 from .._step.audit import Audit, listed
 from .._step.backward import BackwardHooks, displace_others
@@ -146,9 +146,9 @@ class Training:
     def is_lossless(self) -> bool:
         return self.options.wire == "float32" and all(g.density == 1 for g in self.settings())
 
-    def has_skipped_by_norm(self) -> bool:
+    def has_skipped_by_norm(self, norm: torch.Tensor | float) -> bool:
         """Call it for each read of the gradient norm, which is 0 if it returns True."""
-        return self.norm_reads.has_skipped(self.replica, self.parameters)
+        return self.norm_reads.has_skipped(self.replica, self.parameters, norm)
 
     def tensors_of_followers(self) -> set[torch.Tensor]:
         groups = (group for other in self.followers for group in other.optimizer.param_groups)
@@ -410,7 +410,7 @@ class Training:
         the entries hold nothing, but removing one resets the parameter."""
         self.has_state, self.resets, state = has_state, 0, self.optimizer.state
         self.found_inf: torch.Tensor | None = None
-        state.update({p.tensor: {KEY: 0} for p in self.parameters if not state.get(p.tensor)})
+        state.update({p.tensor: new_entry() for p in self.parameters if not state.get(p.tensor)})
         if self.hooks is not None and self.replica.queue is not None and not self.hooks.displaced:
             self.hooks.watch(self.replica.queue)
 
@@ -431,11 +431,11 @@ class Training:
         self.follow_groups()
         replica, state = self.replica, self.optimizer.state
         for tensor in self.tracker.new_tensors():
-            state[tensor] = {KEY: 0}
+            state[tensor] = new_entry()
         for parameter_set in replica.parameter_sets:
             for i, p in enumerate(parameter_set.parameters):
                 if p.listed and not state.get(p.tensor):
-                    state[p.tensor] = {KEY: 0}
+                    state[p.tensor] = new_entry()
                     replica.settle(f"removing the entry of '{p.name}' from opt.state")
                     parameter_set.forget(i)
                     self.resets += 1
@@ -443,7 +443,7 @@ class Training:
         for p in replica.local.parameters:
             if p.listed and not state.get(p.tensor):
                 replica.local.load(p, {})
-                state[p.tensor] = {KEY: 0}
+                state[p.tensor] = new_entry()
                 replica.note_state_changed()
 
     def settle(self, call: str) -> Replica:
@@ -518,6 +518,7 @@ class Training:
         if not any(p.tensor is tensor and p.listed for p in self.parameters):
             return None
         self._graphs.check()
+        self.notify_join_of_begin()
         self.replica.begin(self.settings(), self.max_norm(), loss_scale.current())
         self.has_state = True
         return self.replica.queue
@@ -536,6 +537,16 @@ class Training:
         first = self.leader or self
         if first.attendance is not None:
             first.attendance.notify(first.optimizer)
+
+    @on_own_device
+    def notify_join_of_begin(self) -> None:
+        """Call it before a step may begin. With overlap_backward a step cannot be taken back, so a
+        Join that throws when a rank has run out must do so first."""
+        first = self.leader or self
+        if first.attendance is None or first.hooks is None:
+            return
+        if not any(each.replica.in_step for each in (first, *first.followers)):
+            first.attendance.throw_if_ended(first.optimizer)
 
     def send_no_gradients(self) -> None:
         """With overlap_backward, sends what the other ranks' backward passes may be waiting for."""
@@ -580,6 +591,15 @@ class Training:
             self.hooks.watch(queue)
         self.has_state, self.health.is_scaled = True, scaled
         return Request(self.replica, settings, self.resets, self.health)
+
+    def before_step(self, settings: Sequence[Settings]) -> None:
+        """Call it with the hyperparameters that a step will use, unless it is a flush."""
+        replica = self.replica
+        watch, sets, audit = replica.schedule, replica.parameter_sets, replica.audit
+        self.norm_reads.before_step(replica)
+        watch.follow_rates(settings, sets, audit, replica.delays(), replica.wait_for_engines)
+        watch.check_low_rates(self.optimizer.param_groups, sets, audit)
+        watch.check_turns(settings, self.inventory.synced, audit)
 
     # Ending a step
 

@@ -178,6 +178,7 @@ class AdamWState:
 
     def restore(self) -> None:
         self._replica.calls = 0
+        self._replica.schedule.restore({})
         restore_delay(self._replica, {})
         for p in self._replica.local.parameters:
             self._replica.local.load(p, self._entries.get(p.tensor, {}))

@@ -139,6 +139,7 @@ def own_parts(
             for parameter_set in replica.parameter_sets
         ],
         **delay_notes(replica),
+        **replica.schedule.notes(),
         **({"settings": settings} if settings else {}),
         **({"repeats": replica.repeats} if replica.repeats else {}),
         **({"untrained": untrained} if untrained else {}),

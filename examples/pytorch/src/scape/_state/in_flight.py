@@ -49,6 +49,7 @@ def restore_delay(
         sent, delivered = notes.get("outcomes", (0, 0))
         delay.sent.copy_(delay.sent.new_tensor(sent))
         delay.delivered.copy_(delay.sent.new_tensor(delivered))
+        delay.has_delivered = bool(delivered and any(delivered))
         delay.overflowed = torch.full_like(delay.overflowed, notes.get("overflowed", False))
         delay.skipped, delay.agreement = torch.zeros_like(delay.skipped), None
         delay.has_arrived = False  # a loaded state has only this rank's shard of the weight update

@@ -108,6 +108,7 @@ class SavedState:
                 parameter_set.withheld = set()
         self._replica.calls = self.step
         self._replica.repeats = int(self._notes.get("repeats", 0))
+        self._replica.schedule.restore(self._notes)
         restore_delay(self._replica, self._notes, self._matches)
         warning = self._restore_local()
         has_bases = "damping" in self._open(self._index, 0).header["sections"]

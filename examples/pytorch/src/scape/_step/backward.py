@@ -34,6 +34,8 @@ class BackwardHooks:
     Attributes:
         accumulating: the number of nested no_sync() contexts that are active.
         displaced: whether a newer optimizer has some of the parameters.
+        passes: the number of backward passes that have started, whichever tensors they reached.
+        late_pass: if set, the error for a pass after the step's last one.
     """
 
     def __init__(
@@ -52,7 +54,8 @@ class BackwardHooks:
         self._queue_for = weakref.WeakMethod(queue_for)
         self._defers = None if defers is None else weakref.WeakMethod(defers)
         self._before_sending = before_sending and weakref.WeakMethod(before_sending)
-        self.accumulating, self.displaced = 0, False
+        self.accumulating, self.displaced, self.passes = 0, False, 0
+        self.late_pass: str | None = None
         self._queue: GradientQueue | None = None
         # Tensors are keyed by id(), which is faster than hashing them.
         self._hooked: dict[int, tuple[torch.Tensor, RemovableHandle]] = {}
@@ -154,6 +157,7 @@ class BackwardHooks:
 
     def on_started_pass(self, loss: torch.Tensor | None) -> None:
         self._loss = loss
+        self.passes += 1
 
     def on_finished_pass(self) -> None:
         if self._tasks:
@@ -228,7 +232,7 @@ class BackwardHooks:
                 "earlier ones with the same number of reentrant checkpoints, after its own was "
                 "sent; checkpoint with use_reentrant=False, or run all passes under opt.no_sync()"
             )
-        return (
+        return self.late_pass or (
             f"scape: a second backward pass reached parameter '{p.name}' before step(). Run all "
             "passes of a step but the last under opt.no_sync(), or pass overlap_backward=False. "
             "Delete this optimizer if another has taken its place. zero_grad() drops the passes "

@@ -102,6 +102,7 @@ class Delay:
         has_arrived: whether the tail of the step in flight has ended, without an error.
         sent: the outcome of the last delayed step, once its tail has ended.
         delivered: the outcome of the last step whose update has been applied to the weights.
+        has_delivered: whether there is such a step.
         skipped: whether the last step() learned of a skipped step. Each skip is reported once.
         overflowed: whether that call tells a loss scaler to lower its scale.
         sent_bytes, delivered_bytes: the bytes received for audits and buffer broadcasts in the
@@ -116,7 +117,7 @@ class Delay:
             _on_threads.add(self.worker)
             wrap(Patch.SHUTDOWN, _shut_down_after_tails)
         self.agreement: StepAgreement | None = None
-        self.has_arrived = False
+        self.has_arrived = self.has_delivered = False
         self.sent, self.delivered = torch.zeros(2, 2, dtype=torch.float64, device=device)
         self.skipped = self.overflowed = torch.zeros((), dtype=torch.bool, device=device)
         self.sent_bytes = self.delivered_bytes = self._calls = 0
@@ -149,7 +150,7 @@ class Delay:
         return started
 
     def note_undelayed(self, outcome: torch.Tensor, received: int) -> None:
-        self.delivered_bytes = received
+        self.delivered_bytes, self.has_delivered = received, True
         self.sent.zero_()
         self.delivered.copy_(outcome)
         # A flag between 0 and 1 means a skip without an overflow; see drop.VOID.

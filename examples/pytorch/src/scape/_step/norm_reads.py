@@ -3,6 +3,7 @@
 
 Before a step, the optimizer can only report the norm of an earlier one, and only a step refreshes
 it. A script that finds it too large and discards its gradients would thus read it again for ever.
+A script that only logs the norm, and skips for another reason, must keep seeing it.
 """
 
 from __future__ import annotations
@@ -22,6 +23,10 @@ from .replica import Replica
 # and otherwise None. A mark, unlike a reference, does not keep the gradient in memory.
 _KNOWN = "_scape_known"
 
+# A script skips by the norm if that is SPIKE times the last one that it has read before a step, or
+# if it skips MOST_SKIPS steps in a row while it reads the norm.
+SPIKE, MOST_SKIPS = 2, 16
+
 _readers: weakref.WeakSet[NormReads] = weakref.WeakSet()
 
 
@@ -37,7 +42,7 @@ def _zero_module(
 
 class NormReads:
     """Notices that a script has read the norm, discarded its gradients, and made new ones. It
-    watches one gradient, needs no communication, and does not wait for the device.
+    watches one gradient, and needs no communication.
 
     Attributes:
         watched: the parameter whose gradient is watched.
@@ -47,22 +52,35 @@ class NormReads:
         self.watched: torch.Tensor | None = None
         self._whole_drops: int | None = None
         self._attempts = 0  # The sets of gradients since the last step for which the norm was read.
+        # The last norm that the script has read, and the last one that it has then stepped with.
+        self._read: torch.Tensor | float = 0.0
+        self._accepted: torch.Tensor | float | None = None
+
+    def before_step(self, replica: Replica) -> None:
+        if not self._attempts:
+            return
+        queue = replica.queue if replica.in_step else None
+        if self._is_known() if queue is None else self._whole_drops == queue.whole_drops:
+            self._accepted = self._read
 
     def note_step(self, parameters: Iterable[Parameter]) -> None:
         self._whole_drops, self._attempts = None, 0
         self._watch(parameters)
 
     def note_skip(self) -> None:
-        self._attempts = 2
+        self._attempts = max(self._attempts, 2)
 
     def note_zeroed(self) -> None:
         """Call it after the gradients were set to zeros in place."""
         if (gradient := self._gradient()) is not None:
             setattr(gradient, _KNOWN, internals.version_of(gradient))
 
-    def has_skipped(self, replica: Replica, parameters: Iterable[Parameter]) -> bool:
-        """Records a read of the norm. Returns whether the script has skipped a step since the last
-        one that it took, and warns once if so."""
+    def has_skipped(
+        self, replica: Replica, parameters: Iterable[Parameter], norm: torch.Tensor | float
+    ) -> bool:
+        """Records a read of the norm. Returns whether the script has skipped a step because of it,
+        and warns once if so. It waits for the device only after a skipped step."""
+        self._read = norm.clone() if isinstance(norm, torch.Tensor) else norm
         if (queue := replica.queue) is not None and queue.in_step:
             if not queue.is_emptied and self._whole_drops != queue.whole_drops:
                 self._whole_drops, self._attempts = queue.whole_drops, self._attempts + 1
@@ -71,13 +89,18 @@ class NormReads:
         if self not in _readers:
             _readers.add(self)
             wrap(Patch.MODULE_ZERO_GRAD, _zero_module)
-        if self._attempts > 1:
-            replica.audit.warn(
-                "the script has read the gradient norm and skipped a step. That norm was of an "
-                "earlier step, which has been applied, so it is 0 until the next step(). Rely on "
-                "clipping, or skip by the ranks' mean loss"
-            )
-        return self._attempts > 1
+        if self._attempts <= 1:
+            return False
+        is_spike = self._accepted is not None and norm > SPIKE * self._accepted
+        if not (is_spike or self._attempts > MOST_SKIPS):
+            return False
+        self._read = self._accepted or 0.0
+        replica.audit.warn(
+            "the script has read the gradient norm and skipped a step. That norm was of an "
+            "earlier step, which has been applied, so it is 0 until the next step(). Rely on "
+            "clipping, or skip by the ranks' mean loss"
+        )
+        return True
 
     def _gradient(self) -> torch.Tensor | None:
         return None if self.watched is None else get_gradient(self.watched)

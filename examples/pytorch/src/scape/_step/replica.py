@@ -41,6 +41,7 @@ from .gradient_queue import GradientQueue
 from .life_cycle import Status
 from .local_optimizer import LocalOptimizer
 from .private_parts import PrivateParts
+from .schedule_watch import ScheduleWatch
 from .second_optimizer import SecondOptimizer
 from .worker import StreamWorker, ThreadedStreamWorker, Worker
 
@@ -153,6 +154,7 @@ class Replica:
             for members in sort_into_sets(parameters, order)
         ]
         self.pace: Pace = Pace(device)
+        self.schedule: ScheduleWatch = ScheduleWatch()
         self.shares: Shares = Shares()
         self._last_shares = Shares(), Shares()  # Those of the last two steps, the older one first.
         self.edits: Edits = Edits(self.parameter_sets, audit, options)
@@ -178,13 +180,19 @@ class Replica:
         for parameter_set in self.parameter_sets:
             parameter_set.broadcast_weights(self.replicas)
 
-    def copy_from_first(self, tensors: Iterable[torch.Tensor]) -> None:
-        """Collective. Gives all replicas rank 0's `tensors`."""
+    def copy_from_first(self, tensors: Iterable[torch.Tensor], first: int = 0) -> None:
+        """Collective. Gives all replicas the `tensors` of rank `first`."""
         if self.in_step:  # The step's messages are on their way in the engines' groups.
-            return self.replicas.broadcast_all(tensors)
-        self.settle()
-        self.join()
-        copy_from_first(self.replicas, self.comm.group, self.within, tensors)
+            return self.replicas.broadcast_all(tensors, first)
+        self.wait_for_engines()
+        copy_from_first(self.replicas, self.comm.group, self.within, tensors, first)
+
+    def share_boosts(self, source: int) -> None:
+        """Collective. Gives all replicas the boosts of rank `source`. Each rank derives them from
+        its own weights, so they differ once those have."""
+        self.settle("the end of a Join that has left different weights")
+        for parameter_set in self.parameter_sets:
+            parameter_set.share_boosts(source // self.ranks_per_node)
 
     def start_engines(
         self, options: dict[str, Any], settings: Sequence[Settings], primes: bool = False
@@ -240,7 +248,7 @@ class Replica:
         self.wants_change = old.wants_change
         for second in old.second:
             self.add_second(second)
-        self.pace = old.pace
+        self.pace, self.schedule = old.pace, old.schedule
         self.set_shares(old.shares)
 
     def set_shares(self, shares: Shares) -> None:
@@ -314,6 +322,11 @@ class Replica:
         """Waits for the background work of a delayed step, and re-raises its error, if any."""
         if self.delay is not None:
             self.delay.worker.wait()
+
+    def wait_for_engines(self) -> None:
+        """Waits for all background work, also in the middle of a step."""
+        self.settle()
+        self.join()
 
     def expect_working(self) -> None:
         if self.status is Status.LEFT:
@@ -442,6 +455,7 @@ class Replica:
         if delay is not None:
             delay.note_accounted_for()
             delay.delivered.copy_(delay.sent)
+            delay.has_delivered = True
             delay.delivered_bytes = delay.sent_bytes
             agreement, delay.agreement, delay.has_arrived = delay.agreement, None, False
             if agreement is not None:
@@ -473,9 +487,24 @@ class Replica:
         self.step_parts.add_over_stages(flag)
 
     def gradient_norm(self) -> torch.Tensor:
-        engine = self.parameter_sets[0].engine
-        square = self.delay.delivered[1] if self.delay else engine.reported_square()[0]
-        return square.sqrt().float()
+        if (delay := self.delay) is None:
+            return self.parameter_sets[0].engine.reported_square()[0].sqrt().float()
+        return self._delayed_square(delay).sqrt().float()
+
+    def _delayed_square(self, delay: Delay) -> torch.Tensor:
+        """Returns the squared norm of the last delivered step. If there is none yet, it waits for
+        that of the step in flight, because scripts take a norm of 0 for a measurement."""
+        is_measured = self.in_flight and self.parameter_sets[0].engine.measures_norm
+        if delay.has_delivered or not is_measured or self.interrupted:
+            return delay.delivered[1]
+        with suppress(PeerError) if self.regrouped else nullcontext():
+            self.join()
+        return delay.sent[1]
+
+    @property
+    def has_norm(self) -> bool:
+        """Whether gradient_norm() describes a step, which with a delay it may not."""
+        return self.delay is None or self.delay.has_delivered or self.in_flight
 
     def skipped(self) -> torch.Tensor:
         """Whether the last step() reported a skip. With a delay, it reports on the step before."""
@@ -503,8 +532,8 @@ class Replica:
         # Prefer Delay's record, which survives a change of max_grad_norm or of the engines.
         if self.delay is not None:
             report["step"] = self.calls - (2 if self.in_flight else 1)
-            nonfinite, square = self.delay.delivered.tolist()
-            report["skipped"], report["gradient_norm"] = nonfinite != 0, math.sqrt(square)
+            report["skipped"] = self.delay.delivered[0].item() != 0
+            report["gradient_norm"] = math.sqrt(self._delayed_square(self.delay))
         elif report["gradient_norm"]:
             report["gradient_norm"] = math.sqrt(self.parameter_sets[0].engine.reported_square())
         lengths = [

@@ -121,3 +121,9 @@ class HookedGradScaler(torch.amp.GradScaler):  # type: ignore[misc]
         found = super()._unscale_grads_(optimizer, *args, **kwargs)
         self._scape_after_unscale(optimizer, found)
         return found
+
+
+def join_throws(joinable: object) -> bool:
+    """Whether the last Join that was given `joinable` first has throw_on_early_termination."""
+    config = getattr(joinable, "_join_config", None)
+    return bool(config and config.is_first_joinable and config.throw_on_early_termination)

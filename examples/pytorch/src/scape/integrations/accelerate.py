@@ -203,8 +203,30 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                     stack.enter_context(prepared.optimizer.no_sync())
             yield
 
+    def _divided_optimizers(self) -> list[SparseOptimizer]:
+        optimizers = (prepared.optimizer for prepared in self._prepared_optimizers())
+        return [*filter(_host.is_divided, optimizers)]
+
+    @contextmanager
+    def accumulate(self, *models: torch.nn.Module) -> Iterator[None]:
+        """Like Accelerate's. In a loop over `micro_batches`, that loop decides which pass is the
+        step's last, and gradient_accumulation_steps has no effect."""
+        if not (divided := self._divided_optimizers()):
+            with super().accumulate(*models):
+                yield
+            return
+        self.sync_gradients = all(map(_host.is_last_micro_batch, divided))
+        try:
+            yield
+        finally:
+            self.sync_gradients = True
+
     def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
         with ExitStack() as stack:
+            if self._divided_optimizers():  # The step divides by the number of micro-batches.
+                steps = self.gradient_accumulation_steps
+                stack.callback(setattr, self, "gradient_accumulation_steps", steps)
+                self.gradient_accumulation_steps = 1
             for prepared in self._prepared_optimizers():
                 stack.enter_context(prepared.clipping.announcing(self._max_grad_norm))
                 # No step follows this pass, so send nothing, even with sync_each_batch.

@@ -99,12 +99,16 @@ class DeferredClipping:
         If the step clips and sends the whole gradient unquantized, `finish` overwrites the returned
         tensor with the exact norm. With a delay or under Join, an estimate would stall on the other
         ranks, so the tensor instead holds the last applied step's norm, and `finish` refreshes it.
+        With a delay, only the run's first step is estimated.
         """
         self.check()
         self._norm_is_late = _host.delays(self._optimizer) or _host.is_joinable(self._optimizer)
         if self._norm_is_late:
             self.request(math.inf)  # the step computes the norm only if it has a limit
-        self._norm = self._optimizer.gradient_norm() if self._norm_is_late else self._estimate()
+        has_norm = _host.has_norm(self._optimizer) or _host.is_joinable(self._optimizer)
+        self._norm = None if self._norm_is_late and has_norm else self._estimate()
+        if self._norm is None and self._norm_is_late:
+            self._norm = self._optimizer.gradient_norm()
         if self._norm is None:
             raise RuntimeError(
                 "scape: with overlap_backward, ask for the gradient norm in "

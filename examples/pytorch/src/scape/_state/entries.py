@@ -1,0 +1,42 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A parameter's entry in `opt.state`. The moments are sharded, so it holds nothing."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any, NoReturn
+
+from .format import KEY
+
+_WAY_OUT = (
+    "the moments are sharded over the ranks. To reset those of a parameter, call "
+    "opt.state.pop(p) on all ranks. To read or edit them, take opt.adamw_state_dict(), and load "
+    "the result with opt.load_state_dict()"
+)
+
+
+class _NoMoments(KeyError):
+    def __str__(self) -> str:  # KeyError would put the text in quotes.
+        return str(self.args[0])
+
+
+class StateEntry(dict[str, Any]):
+    """Removing or clearing an entry resets its parameter. Scripts may add keys of their own."""
+
+    def __missing__(self, key: str) -> NoReturn:
+        if key in ("exp_avg", "exp_avg_sq", "step"):
+            raise _NoMoments(f"scape: opt.state has no '{key}', because {_WAY_OUT}")
+        raise KeyError(key)
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        if key in ("exp_avg", "exp_avg_sq"):
+            text = f"scape: setting '{key}' in opt.state has no effect, because {_WAY_OUT}"
+            warnings.warn(text, stacklevel=2)
+        super().__setitem__(key, value)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)  # A saved copy must load with weights_only=True.
+
+
+def new_entry() -> StateEntry:
+    return StateEntry({KEY: 0})

@@ -2,15 +2,17 @@
 """Scripts that watch the gradient norm, skip steps by it, or unfreeze a backbone."""
 
 import warnings
+from contextlib import nullcontext
 
 import pytest
 import torch
 import torch.distributed as dist
 import workload as w
 from lightning.pytorch.callbacks import BackboneFinetuning, ModelCheckpoint
-from reference import loss, mlp
+from reference import equal_on_all_ranks, flat, loss, mlp
 from scape.integrations.accelerate import Accelerator
 from test_lightning import Batches, Regression, fit
+from torch.distributed.algorithms.join import Join
 from torch.utils.data import DataLoader
 
 DELAYED = {"damping": 8, "delay": 1}
@@ -48,6 +50,78 @@ def accelerate_skips(_, options, to_none):
 @pytest.mark.parametrize("options, to_none", [(RECOMMENDED, True), (DELAYED, False)])
 def test_accelerate_loses_one_step_per_spike(launch, options, to_none):
     launch(accelerate_skips, options, to_none)
+
+
+def prepared(options, **arguments):
+    accelerator, model = Accelerator(scape=options, **arguments), mlp()
+    return accelerator, *accelerator.prepare(model, torch.optim.AdamW(model.parameters(), eps=1e-3))
+
+
+def clips_by_earlier_norms(_, options):
+    (accelerator, model, optimizer), norms = prepared({**options, "max_grad_norm": 9.0}), []
+    for step in range(4):
+        accelerator.backward(loss(model, step))
+        norms.append(accelerator.clip_grad_norm_(model.parameters(), min(norms, default=9)).item())
+        optimizer.step(), optimizer.zero_grad()
+    optimizer.deliver()
+    assert min(norms) > max(norms) / 2
+
+
+@on_host
+@pytest.mark.parametrize("options", [RECOMMENDED, DELAYED], ids=str)
+def test_accelerate_has_a_norm_from_the_first_step(launch, options):
+    launch(clips_by_earlier_norms, options)
+
+
+def divided_batches(_):
+    def run(accumulation, block, steps_inside=False):
+        accelerator, model, optimizer = prepared(
+            RECOMMENDED, gradient_accumulation_steps=accumulation
+        )
+        for step in range(3):
+            for i in optimizer.optimizer.micro_batches(8, [1, 3]):
+                with accelerator.accumulate(model) if block else nullcontext():
+                    accelerator.backward(loss(model, step, i))
+                    steps_inside and (optimizer.step(), optimizer.zero_grad())
+            steps_inside or (optimizer.step(), optimizer.zero_grad())
+        optimizer.deliver()
+        assert accelerator.gradient_accumulation_steps == accumulation
+        return flat(model)
+
+    warnings.filterwarnings("ignore", "scape: step.. came before the iterator")
+    plain = run(1, False)
+    for arguments in (3, False), (3, True), (3, True, True):
+        assert torch.equal(run(*arguments), plain)
+
+
+@on_host
+def test_accelerate_leaves_accumulation_to_micro_batches(launch):
+    launch(divided_batches)
+
+
+def joins(_):
+    accelerator, model, optimizer = prepared(RECOMMENDED)
+    model.teacher = torch.nn.Parameter(torch.zeros_like(model[0].bias), requires_grad=False)
+
+    def epoch():
+        for step in range(2 + dist.get_rank()):
+            accelerator.backward(loss(model, step))
+            optimizer.step(), optimizer.zero_grad()
+            model.teacher.data.lerp_(model[0].bias.data, 0.1)
+
+    with accelerator.join_uneven_inputs([model], even_batches=False):
+        epoch()
+    assert equal_on_all_ranks(model)
+    for _ in range(2):
+        join = Join([optimizer.optimizer], throw_on_early_termination=True)
+        with pytest.raises(RuntimeError, match="exhausted"), join:
+            epoch()
+    optimizer.deliver()
+    assert equal_on_all_ranks(model) and optimizer.optimizer.report()["step"] == 6
+
+
+def test_accelerate_ends_a_join_with_equal_models(launch):
+    launch(joins)
 
 
 class Skipping(Regression):

@@ -133,6 +133,57 @@ def reading_without_skipping():
         optimizer.deliver()
 
 
+def logging_while_skipping():
+    """The script skips by its loss, and logs the norm before or after it decides."""
+    warnings.filterwarnings("ignore", "scape: .*(which was cleared|zero_grad)")
+    for options in {}, {"delay": 0}:
+        for reads_first in False, True:
+            optimizer, norms = ours(model := mlp(), DAMPED, **options), []
+            with no_warning():
+                for step in range(9):
+                    optimizer.zero_grad()
+                    loss(model, step).backward()
+                    norms += [optimizer.report()["gradient_norm"]] * reads_first
+                    if step not in (4, 5, 6):
+                        optimizer.step()
+                    norms += [optimizer.report()["gradient_norm"]] * (not reads_first)
+            assert norms[4] == norms[5] == norms[6] > 0
+            optimizer.deliver()
+
+
+def skipping_just_above_a_limit():
+    optimizer, skipped = ours(model := mlp(), DAMPED), 0
+    train(model, optimizer, 4)
+    with scape_warnings() as texts:
+        for step in range(30):
+            loss(model, step).backward()
+            if optimizer.gradient_norm() == 0:
+                break
+            skipped += 1
+            optimizer.zero_grad()
+    assert skipped == 16 and len(texts) == 1
+    optimizer.deliver()
+
+
+def first_norm():
+    for options in {}, OVERLAP:
+        optimizer = ours(model := mlp(), DAMPED, **options)
+        train(model, optimizer, 1)
+        first, reported = optimizer.gradient_norm(), optimizer.report()["gradient_norm"]
+        optimizer.deliver()
+        assert first == optimizer.gradient_norm() > 0 and reported == pytest.approx(first.item())
+
+
+def test_the_first_delayed_step_has_a_norm(ranks):
+    ranks(2, first_norm)
+
+
+@on_host
+@pytest.mark.parametrize("case", [logging_while_skipping, skipping_just_above_a_limit])
+def test_the_norm_is_zero_only_for_a_script_that_skips_by_it(ranks, case):
+    ranks(2, case)
+
+
 def clipping_by_value():
     model = mlp()
     optimizer = ours(model, DAMPED, **OVERLAP)

@@ -448,8 +448,6 @@ def refusals():
         optimizer.micro_batches(4)
     optimizer.zero_grad()
     step_with(optimizer, model, 0, 4)
-    with one_warning("no backward pass has run"):
-        assert len([*optimizer.micro_batches(4)]) == 2
     with one_warning("before the end of the loop"):
         for i in optimizer.micro_batches(4):
             loss(model, i).backward()

@@ -578,8 +578,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         if take_repeated_step([opt._replica for opt in optimizers]):
             return
         self._micro_batches.before_step()
-        self._training.notify_join_of_begin()
-        self._training.notify_join()
+        if not (self._training.may_begin_step() and self._training.notify_join()):
+            self._training.raise_join_termination()
         for optimizer in () if flush else optimizers:
             train_new_parameters(optimizer._training)
         requests = [opt._training.request_step(scaled, lr_scale) for opt in optimizers]

@@ -37,6 +37,8 @@ class Attendance:
     Attributes:
         divides_by_all: Join's divide_by_initial_world_size.
         shares: which ranks were active in the step before the last one, the latest that all know.
+        termination: the error of throw_on_early_termination, until it is raised. That waits for the
+            end of a backward pass, because FSDP2 does not recover from an interrupted one.
     """
 
     def __init__(self, replicas: Communicator) -> None:
@@ -44,6 +46,7 @@ class Attendance:
         self._stream = torch.cuda.Stream(replicas.carrier) if replicas.nccl else None
         self.divides_by_all, self.shares = True, Shares()
         self._missed, self._has_run_out, self._has_notified = 0, False, False
+        self.termination: RuntimeError | None = None
         self._unread: Callable[[], torch.Tensor] | None = None
         self._rows: list[list[float]] = []
 
@@ -51,26 +54,35 @@ class Attendance:
         """Tells the ranks that have run out of the next step, before any of it is sent."""
         if not (self._has_notified or self._has_run_out):
             self._notify(optimizer)
-            self._has_notified = True
+            self._has_notified = self.termination is None
 
-    def throw_if_ended(self, optimizer: torch.optim.Optimizer) -> None:
-        """Collective with throw_on_early_termination, whose error it raises if a rank has run out.
-        Otherwise it does nothing."""
+    def ask_before_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """With throw_on_early_termination, finds out whether a rank has run out. It is then
+        collective, and otherwise does nothing."""
         if internals.join_throws(optimizer):
             self._notify(optimizer)
 
+    def raise_termination(self, optimizer: torch.optim.Optimizer) -> None:
+        """Raises the error of throw_on_early_termination, if there is one."""
+        if (error := self.termination) is None:
+            return
+        self.termination = None
+        # DDP throws in the forward pass, so its scripts expect no gradients of this batch.
+        for p in (p for group in optimizer.param_groups for p in group["params"]):
+            free_gradient(p)
+        raise error
+
     def _notify(self, optimizer: torch.optim.Optimizer) -> None:
+        if self.termination is not None:
+            return
         try:
             expect_working(self._comm.group, self._comm.carrier)
             Join.notify_join_context(optimizer)
         except RuntimeError as error:
-            if is_peer_lost(error):
-                with guarded(self._comm.group):
+            if is_peer_lost(error) or not internals.join_throws(optimizer):
+                with guarded(self._comm.group) if is_peer_lost(error) else nullcontext():
                     raise
-            # DDP throws in the forward pass, so its scripts expect no gradients of this batch.
-            for p in _parameters(optimizer) if internals.join_throws(optimizer) else ():
-                free_gradient(p)
-            raise
+            self.termination = error
 
     def follow(self, requests: Sequence[Request], max_norm: float) -> tuple[list[Request], float]:
         """Collective. Returns the step's requests and clipping limit with the leading rank's
@@ -140,10 +152,6 @@ class Attendance:
             with torch.cuda.stream(self._stream) if self._stream else nullcontext():
                 self._rows = unread().tolist()
         return self._rows
-
-
-def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[torch.Tensor]:
-    return (p for group in optimizer.param_groups for p in group["params"])
 
 
 def _groups_of(values: Sequence[float]) -> Iterator[Settings]:

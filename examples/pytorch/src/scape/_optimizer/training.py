@@ -120,7 +120,9 @@ class Training:
         self.attendance: Attendance | None = None
         self.hooks: BackwardHooks | None = None
         if options.overlap_backward:
-            self.hooks = BackwardHooks(self._queue_for, self._defers, self.notify_join)
+            self.hooks = BackwardHooks(
+                self._queue_for, self._defers, self.notify_join, self.raise_join_termination
+            )
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:
@@ -518,7 +520,9 @@ class Training:
         if not any(p.tensor is tensor and p.listed for p in self.parameters):
             return None
         self._graphs.check()
-        self.notify_join_of_begin()
+        if not self.may_begin_step():
+            free_gradient(tensor)
+            return None
         self.replica.begin(self.settings(), self.max_norm(), loss_scale.current())
         self.has_state = True
         return self.replica.queue
@@ -532,21 +536,30 @@ class Training:
         return self.replica.regrouped
 
     @on_own_device
-    def notify_join(self) -> None:
-        """Under Join, tells the ranks that have run out of the step that is about to be sent."""
+    def notify_join(self) -> bool:
+        """Under Join, tells the ranks that have run out of the step that is about to be sent.
+        Returns False if the Join is about to throw instead."""
         first = self.leader or self
-        if first.attendance is not None:
-            first.attendance.notify(first.optimizer)
+        if first.attendance is None:
+            return True
+        first.attendance.notify(first.optimizer)
+        return first.attendance.termination is None
 
     @on_own_device
-    def notify_join_of_begin(self) -> None:
-        """Call it before a step may begin. With overlap_backward a step cannot be taken back, so a
-        Join that throws when a rank has run out must do so first."""
+    def may_begin_step(self) -> bool:
+        """Call it before a step begins. With overlap_backward that cannot be taken back, so a Join
+        that throws when a rank has run out must find that out first."""
         first = self.leader or self
         if first.attendance is None or first.hooks is None:
-            return
+            return True
         if not any(each.replica.in_step for each in (first, *first.followers)):
-            first.attendance.throw_if_ended(first.optimizer)
+            first.attendance.ask_before_step(first.optimizer)
+        return first.attendance.termination is None
+
+    def raise_join_termination(self) -> None:
+        first = self.leader or self
+        if first.attendance is not None:
+            first.attendance.raise_termination(first.optimizer)
 
     def send_no_gradients(self) -> None:
         """With overlap_backward, sends what the other ranks' backward passes may be waiting for."""

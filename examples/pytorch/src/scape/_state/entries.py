@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import warnings
+from collections import OrderedDict
 from typing import Any, NoReturn
 
 from .format import KEY
@@ -35,7 +36,8 @@ class StateEntry(dict[str, Any]):
         super().__setitem__(key, value)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return dict, (dict(self),)  # A saved copy must load with weights_only=True.
+        """A saved copy must load with weights_only=True, which allows OrderedDict."""
+        return OrderedDict, (), None, None, iter(self.items())
 
 
 def new_entry() -> StateEntry:

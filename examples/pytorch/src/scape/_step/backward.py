@@ -42,18 +42,20 @@ class BackwardHooks:
         self,
         queue_for: Callable[[torch.Tensor], GradientQueue | None],
         defers: Callable[[PeerError], bool] | None = None,
-        before_sending: Callable[[], None] | None = None,
+        may_send: Callable[[], bool] | None = None,
+        after_pass: Callable[[], None] | None = None,
     ) -> None:
         """The callbacks are bound methods, and are held weakly.
 
         `queue_for` returns the queue for a parameter's gradient and begins a step if necessary, or
         returns None to decline the gradient. `defers` is told about a PeerError, and returns True
-        if step() will raise it, so that the backward pass should not. `before_sending` is called
-        before a pass may send gradients.
+        if step() will raise it, so that the backward pass should not. `may_send` is called
+        before a pass sends gradients, and returns False to drop them. `after_pass` may raise.
         """
         self._queue_for = weakref.WeakMethod(queue_for)
         self._defers = None if defers is None else weakref.WeakMethod(defers)
-        self._before_sending = before_sending and weakref.WeakMethod(before_sending)
+        self._may_send = may_send and weakref.WeakMethod(may_send)
+        self._after_pass = after_pass and weakref.WeakMethod(after_pass)
         self.accumulating, self.displaced, self.passes = 0, False, 0
         self.late_pass: str | None = None
         self._queue: GradientQueue | None = None
@@ -162,6 +164,8 @@ class BackwardHooks:
     def on_finished_pass(self) -> None:
         if self._tasks:
             self._end_pass()
+        if self._after_pass and (after_pass := self._after_pass()):
+            after_pass()
 
     def on_failed_pass(self, error: BaseException, taken_before: int) -> None:
         if self._queue is not None and (self._counts or self._queue.count != taken_before):
@@ -193,6 +197,10 @@ class BackwardHooks:
             return
         if queue.closed[k] or not self._counts:
             self._expect_acceptable(queue, k)
+            may_send = None if self.accumulating else self._may_send and self._may_send()
+            if may_send and not may_send():
+                free_gradient(tensor)
+                return
             self._begin_pass(queue)
         if current_graph_task() not in self._tasks:
             self._await_end()
@@ -244,8 +252,6 @@ class BackwardHooks:
         self._pending = reentrant.pending()
         self._sends_early = reentrant.suspects(self._pending) in self._graphs
         if not self.accumulating:
-            if self._before_sending and (before_sending := self._before_sending()):
-                before_sending()
             # Close the parameters that get no gradient, or they would block all earlier buckets.
             queue.close([k for k, p in enumerate(queue.parameters) if self._gets_none(p)])
 

@@ -1,0 +1,206 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Scripts that restore weights, reset the state, freeze layers, or change the rate abruptly."""
+
+import copy
+import io
+
+import pytest
+import scape
+import torch
+from reference import (
+    equal_on_all_ranks,
+    flat,
+    gap,
+    loss,
+    mlp,
+    no_warning,
+    one_warning,
+    ours,
+    theirs,
+    train,
+)
+from torch import nn
+from torch.optim import lr_scheduler
+
+RECIPE = {"damping": 8, "delay": 1, "overlap_backward": True}
+UNDAMPED = {"damping": 0, "ramp_steps": 0}
+on_host = pytest.mark.gloo_only("these warnings are the same on every device")
+pytestmark = pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
+
+
+def set_rate(optimizer, rate):
+    for group in optimizer.param_groups:
+        group["lr"] = rate
+
+
+def restored_at_a_low_rate(options):
+    model, other = mlp(), mlp()
+    optimizer = ours(model, options)
+    train(model, optimizer, 8)
+    optimizer.deliver()
+    resumed = ours(other, options)
+    resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+    for net, opt in (model, optimizer), (other, resumed):
+        net.load_state_dict(mlp().state_dict())
+        set_rate(opt, 1e-6)
+        train(net, opt, range(8, 11))
+        opt.deliver()
+    assert 0 < gap(model, mlp()) < 1e-4
+    assert torch.equal(flat(model), flat(other))
+
+
+@pytest.mark.parametrize("options", [RECIPE, UNDAMPED, {**RECIPE, "wire": "ternary"}], ids=str)
+def test_restored_weights_get_no_leftovers_of_a_higher_rate(ranks, options):
+    ranks(2, restored_at_a_low_rate, options)
+
+
+def reset(options):
+    model = mlp()
+    optimizer = ours(model, options, weight_decay=0)
+    train(model, optimizer, 5)
+    optimizer.deliver()
+    model.load_state_dict(mlp().state_dict())
+    optimizer.state.clear()
+    train(model, optimizer, 1, lambda model, step: 0 * loss(model, step))
+    optimizer.flush()
+    assert gap(model, mlp()) == 0
+
+
+@pytest.mark.parametrize("options", [RECIPE, UNDAMPED], ids=str)
+def test_a_reset_leaves_nothing(ranks, options):
+    ranks(2, reset, options)
+
+
+def frozen_for_long(options):
+    model = mlp()
+    optimizer = ours(model, options, lr=1e-5)
+    train(model, optimizer, 4)
+    model[0].requires_grad_(False)
+    train(model, optimizer, range(4, 12))
+    frozen = flat(model[0])
+    model[0].requires_grad_(True)
+    train(model, optimizer, range(12, 14))
+    optimizer.deliver()
+    assert 0 < gap(model[0], frozen) < 1e-3 and equal_on_all_ranks(model)
+
+
+def test_a_frozen_matrix_is_not_boosted_again_and_again(ranks):
+    ranks(2, frozen_for_long, {**RECIPE, "density": 1})
+
+
+def moments():
+    model = mlp()
+    optimizer = ours(model, RECIPE)
+    train(model, optimizer, 2)
+    optimizer.deliver()
+    entry = optimizer.state[model[0].weight]
+    with pytest.raises(KeyError, match=r"^scape: .*'exp_avg'.*sharded.*adamw_state_dict"):
+        entry["exp_avg"]
+    assert "exp_avg" not in entry and entry.get("exp_avg_sq") is None
+    torch.save(entry, file := io.BytesIO())
+    assert torch.load(io.BytesIO(file.getvalue()), weights_only=True) == entry
+    with one_warning("no effect"):
+        entry["exp_avg"] = 0
+
+    state = optimizer.adamw_state_dict()  # This is the way out that the error names.
+    state["state"][0]["exp_avg"][:8] = 0
+    optimizer.load_state_dict(state)
+    first = optimizer.adamw_state_dict()["state"][0]["exp_avg"]
+    assert not first[:8].any() and first[8:].any()
+
+
+@on_host
+def test_the_moments_error_names_a_way_out(ranks):
+    ranks(2, moments)
+
+
+def twins():
+    def new():
+        locked, tower = mlp().requires_grad_(False), mlp()
+        groups = [{"params": each.named_parameters()} for each in (locked, tower)]
+        return nn.Sequential(locked, tower), scape.SparseAdamW(groups, 1e-2, **RECIPE)
+
+    (model, optimizer), (other, resumed) = new(), new()
+    train(model, optimizer, 3)
+    other.load_state_dict(model.state_dict())
+    resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+    for net, opt in (model, optimizer), (other, resumed):
+        train(net, opt, range(3, 6))
+        opt.deliver()
+    assert torch.equal(flat(model), flat(other))
+
+
+@on_host
+@pytest.mark.skipif(torch.__version__ < "2.6", reason="needs torch 2.6")
+def test_a_frozen_parameter_may_have_the_name_of_a_trained_one(ranks):
+    ranks(2, twins)
+
+
+def follow(rates, resumes_at=None, **options):
+    model = mlp()
+    optimizer = ours(model, {**RECIPE, **options})
+    for step, rate in enumerate(rates):
+        if step == resumes_at:
+            state, optimizer = optimizer.state_dict(), ours(model, RECIPE)
+            optimizer.load_state_dict(state)
+        set_rate(optimizer, rate)
+        train(model, optimizer, [step])
+    optimizer.deliver()
+
+
+def rates_of(kind, *arguments, **more):
+    optimizer = theirs(nn.Linear(1, 1), lr=3e-3)
+    schedule = kind(optimizer, *arguments, **more)
+    for _ in range(300):
+        yield optimizer.param_groups[0]["lr"]
+        optimizer.step(), schedule.step()
+
+
+def rate_jumps():
+    def warm_up(steps):
+        return [1e-4] * 100 + [1e-4 + 2.9e-3 * (t + 1) / steps for t in range(steps)]
+
+    for steps in 1, 20:
+        with one_warning("risen quickly", "100 steps"):
+            follow(warm_up(steps), resumes_at=100)
+    with no_warning():
+        follow(warm_up(100))
+        follow(warm_up(1), delay=0)
+        follow(rates_of(lr_scheduler.CosineAnnealingWarmRestarts, 120))
+        follow(rates_of(lr_scheduler.CyclicLR, 1e-6, 3e-3, 120, cycle_momentum=False))
+        follow(rates_of(lr_scheduler.OneCycleLR, 3e-3, 301, pct_start=0.8, div_factor=1e3))
+
+
+def low_backbone():
+    def run(rate, **own):
+        model = mlp()
+        groups = [{"params": model[0].parameters(), "lr": rate, **own}]
+        optimizer = ours(model, RECIPE, [*groups, {"params": model[2].parameters()}])
+        train(model, optimizer, 34)
+        optimizer.deliver()
+
+    with one_warning("group 0 ('0.weight')", "1/100", '"damping": 0'):
+        run(1e-4)
+    with no_warning():
+        run(1e-3), run(1e-4, damping=0), run(1e-4, damping=8)
+
+
+def short_turns():
+    def run(turn, **options):
+        model = mlp()
+        optimizer = ours(model, RECIPE, **options)
+        for first in range(0, 4 * turn, turn):
+            model[0].requires_grad_(first // turn % 2 == 0)
+            train(model, optimizer, range(first, first + turn))
+        optimizer.deliver()
+
+    with one_warning("'0.weight' trains for only 10 steps", "density=1"):
+        run(10)
+    with no_warning():
+        run(1), run(10, density=1), run(40)
+
+
+@on_host
+@pytest.mark.parametrize("case", [rate_jumps, low_backbone, short_turns])
+def test_schedules_that_cost_loss_warn(ranks, case):
+    ranks(2, case)

@@ -126,7 +126,8 @@ def short_turns(seed: int) -> Iterator[Row]:
                 for p in layer.requires_grad_(i == step // turn % LAYERS).parameters():
                     optimizer.state.pop(p, None)
 
-        return train(model, language, options, decay(3e-3, 300), None, switch).validate(language)
+        train(model, language, options, decay(3e-3, 300), None, switch)
+        return float(model.validate(language))
 
     ways: tuple[Options, ...] = None, {}, {"density": 1}
     for turn in 10, 50:
@@ -162,7 +163,9 @@ def main() -> None:
         for rows in zip(*map(measure, seeds)):
             means = torch.tensor([losses for _, losses in rows]).mean(0)
             if dist.get_rank() == 0:
-                print(f"{measure.__name__}, {rows[0][0]}:", *(f"{x:.3f}" for x in means), flush=True)
+                print(
+                    f"{measure.__name__}, {rows[0][0]}:", *(f"{x:.3f}" for x in means), flush=True
+                )
     dist.destroy_process_group()
 
 

@@ -101,9 +101,11 @@ class Taught(nn.Module):
 
 def uneven(edit, is_sharded=False, **options):
     model, sent = Taught(), []
-    more, replica = sharded(model) if is_sharded else ({}, dist.get_rank() // options.get("ranks_per_node", 1))
+    node = dist.get_rank() // options.get("ranks_per_node", 1)
+    more, replica = sharded(model) if is_sharded else ({}, node)
     optimizer = ours(model, RECIPE, lr=1e-4, rank_local="own", **more, **options)
     broadcast_all = Communicator.broadcast_all
+    most = 18 if edit == "clamp" else 3  # The boosts adapt to the weights after 16 steps.
 
     def counting(self, tensors, *arguments, **named):
         sent.extend(tensors := [*tensors])
@@ -113,7 +115,7 @@ def uneven(edit, is_sharded=False, **options):
         patch.setattr(Communicator, "broadcast_all", counting)
         for last in 1, 0:
             with Join([optimizer]):
-                for step in range(18 if replica == last and edit == "clamp" else 1 + 2 * (replica == last)):
+                for step in range(most if replica == last else 1):
                     train(model, optimizer, [step])
                     edit and getattr(model, edit)()
                 final = [getattr(p, "_local_tensor", p).clone() for p in model.parameters()]

@@ -35,7 +35,8 @@ class ScheduleWatch:
         # For each group: its last nonzero rate, its steps, and the highest rate that it is used to.
         self._groups: list[tuple[float, int, float]] = []
         self._low_steps: Counter[int] = Counter()
-        self._turns: dict[int, int] = {}  # By id of the tensor, the step in which it was last frozen.
+        # These are keyed by a tensor's id. The first has the step in which it froze or thawed.
+        self._turns: dict[int, int] = {}
         self._short_turns: Counter[int] = Counter()
         self._frozen: set[int] = set()
         self._steps = 0
@@ -56,7 +57,7 @@ class ScheduleWatch:
         is_delayed: bool,
         wait_for_engines: Callable[[], None],
     ) -> None:
-        """Call it before each step but a flush, which is meant to deliver the quantization error."""
+        """Call it before each step but a flush, which should deliver the quantization error."""
         self._groups += [(0.0, 0, 0.0)] * (len(settings) - len(self._groups))
         for g, (group, (last, steps, used)) in enumerate(zip(settings, self._groups)):
             if not (rate := group.lr):

@@ -46,6 +46,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             holds the optimizer's state, in place of one per rank.
     """
 
+    gradient_accumulation_steps: int
+
     def __init__(self, *args: Any, scape: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
         conversion = Conversion(scape)
         for name in ("deepspeed_plugin", "deepspeed_plugins", "fsdp_plugin", "megatron_lm_plugin"):

@@ -81,6 +81,31 @@ def test_a_rank_may_run_out_between_two_passes(ranks):
     ranks(2, runs_out_within_a_step)
 
 
+def ends_within_a_step(saves):
+    model = mlp()
+    optimizer = ours(model, RECIPE)
+    for _ in range(2):
+        with Join([optimizer]):
+            for i in range(2 + 3 * dist.get_rank()):
+                with nullcontext() if i % 2 else optimizer.no_sync():
+                    loss(model, i).backward()
+                if i % 2:
+                    optimizer.step()
+                    model[2].weight.data.clamp_(-0.05, 0.05)
+        if saves:
+            optimizer.zero_grad()
+            optimizer.consolidate_state_dict()
+    train(model, optimizer, 2)
+    optimizer.deliver()
+    assert equal_on_all_ranks(model)
+
+
+@pytest.mark.filterwarnings("ignore:scape. .*zero_grad")
+@pytest.mark.parametrize("saves", [True, False])
+def test_the_last_rank_may_end_between_two_passes(ranks, saves):
+    ranks(2, ends_within_a_step, saves)
+
+
 class Taught(nn.Module):
     def __init__(self):
         super().__init__()

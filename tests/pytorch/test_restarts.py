@@ -88,6 +88,25 @@ def test_a_frozen_matrix_is_not_boosted_again_and_again(ranks):
     ranks(2, frozen_for_long, {**RECIPE, "density": 1})
 
 
+def rate_falls_while_frozen():
+    model = mlp()
+    optimizer = ours(model, RECIPE, [{"params": model.parameters(), "damping": 0}])
+    train(model, optimizer, 8)
+    model[0].requires_grad_(False)
+    train(model, optimizer, range(8, 10))
+    set_rate(optimizer, 1e-6)
+    train(model, optimizer, range(10, 12))
+    frozen = flat(model[0])
+    model[0].requires_grad_(True)
+    train(model, optimizer, range(12, 14))
+    optimizer.deliver()
+    assert 0 < gap(model[0], frozen) < 1e-4
+
+
+def test_a_frozen_tensor_keeps_no_leftovers_of_a_higher_rate(ranks):
+    ranks(2, rate_falls_while_frozen)
+
+
 def moments():
     model = mlp()
     optimizer = ours(model, RECIPE)

@@ -112,6 +112,8 @@ class ParameterSet:
             self.node = NodePart(within, self.table, engine_buckets, has_copies)
         self.comm, self._within = Communicator(between, self.table.device), within
         self.withheld: set[int] = set()
+        # By group, the factor of what the step in flight will add to held master weights.
+        self._late_factors: dict[int, float] = {}
         self.in_flight: Callable[[], Held] | None = None
         self.gradients: list[torch.Tensor] = []
         self._whole: list[torch.Tensor] = []  # the weights, during a step
@@ -319,6 +321,8 @@ class ParameterSet:
         """Scales what the weights of a parameter group still lack of their earlier updates."""
         if not self.engine.quantizes:
             return
+        if self.in_flight is not None:
+            self._late_factors[group] = factor
         for i in (i for i, p in enumerate(self.parameters) if p.group == group):
             for state, _ in self._owned(i):
                 self.engine.weight_residual[state] *= factor
@@ -395,9 +399,12 @@ class ParameterSet:
             yield
         finally:  # Even a step that fails may have updated some shards.
             engine.has_moved |= len(still) < len(self.parameters)
+            factors, self._late_factors = self._late_factors, {}
             for i, old in before.items():
+                factor = factors.get(self.parameters[i].group, 1)
                 for state, own in () if self.is_damped(i) else self._owned(i):
-                    engine.weight_residual[state] += self._weights(i)[own].float() - old[own]
+                    late = self._weights(i)[own].float() - old[own]
+                    engine.weight_residual[state].add_(late, alpha=factor)
                 self._weights(i).copy_(old)
 
     def _write_weights(self) -> None:

@@ -52,7 +52,19 @@ class Hook(JoinHook):  # type: ignore[misc]
         if self._attendance.end([each.replica for each in self._every], self._schedulers):
             deliver(self._training)
         for each in self._every:
+            _begin_alike(each)
             _equalize(each, is_last_joiner)
+
+
+def _begin_alike(training: Training) -> None:
+    """Collective. With overlap_backward, the last rank may have run passes after its last step. The
+    others then begin that step too, so that all can save or flush after zero_grad()."""
+    replica = training.replica
+    if training.hooks is None or replica.queue is None:
+        return
+    if any(replica.replicas.gather_objects(replica.in_step)) and not replica.in_step:
+        replica.begin(training.settings(), training.max_norm(), None)
+        replica.queue.reopen("the end of Join")
 
 
 def _shared_tensors(training: Training) -> dict[str, torch.Tensor]:

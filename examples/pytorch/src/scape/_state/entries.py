@@ -11,8 +11,8 @@ from .format import KEY
 
 _WAY_OUT = (
     "the moments are sharded over the ranks. To reset those of a parameter, call "
-    "opt.state.pop(p) on all ranks. To read or edit them, take opt.adamw_state_dict(), and load "
-    "the result with opt.load_state_dict()"
+    "opt.state.pop(p) on all ranks. To read them, call opt.deliver() and opt.adamw_state_dict() "
+    "on all ranks. An edited result loads with opt.load_state_dict(), which restarts the warm-up"
 )
 
 

@@ -287,8 +287,9 @@ class Audit:
         if changed := [name for name in apart if name in ours]:
             self.needs_repair = True
             self.warn(
-                f"ranks have different {listed(changed)}; change weights alike on all ranks. Only "
-                "an embedding with max_norm may differ, which scape finds through model=",
+                f"ranks have different {listed(changed)}; change weights alike on all ranks, which "
+                "under Join takes a post-step hook. Only an embedding with max_norm may differ, "
+                "which scape finds through model=",
                 "changed",
             )
         self._check_copies(names, sums)

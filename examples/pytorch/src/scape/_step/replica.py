@@ -190,7 +190,7 @@ class Replica:
     def share_boosts(self, source: int) -> None:
         """Collective. Gives all replicas the boosts of rank `source`. Each rank derives them from
         its own weights, so they differ once those have."""
-        self.settle("the end of a Join that has left different weights")
+        self.wait_for_engines()
         for parameter_set in self.parameter_sets:
             parameter_set.share_boosts(source // self.ranks_per_node)
 

@@ -168,22 +168,22 @@ void wait_for_all_ranks() {
 }
 
 c_rank split_in_halves(c_rank const* self) {
-  auto half = *self;
-  half.rank %= 2;
+  auto part = *self;
+  part.rank %= 2;
 #ifdef SCAPE_C_NCCL
-  expect_true(ncclCommSplit(self->comm, self->rank / 2, self->rank, &half.comm, nullptr) == 0,
+  expect_true(ncclCommSplit(self->comm, self->rank / 2, self->rank, &part.comm, nullptr) == 0,
               "a split");
 #else
-  MPI_Comm_split(self->comm, self->rank / 2, self->rank, &half.comm);
+  MPI_Comm_split(self->comm, self->rank / 2, self->rank, &part.comm);
 #endif
-  return half;
+  return part;
 }
 
-void free_half(c_rank* half) {
+void free_half(c_rank* part) {
 #ifdef SCAPE_C_NCCL
-  ncclCommDestroy(half->comm);
+  ncclCommDestroy(part->comm);
 #else
-  MPI_Comm_free(&half->comm);
+  MPI_Comm_free(&part->comm);
 #endif
   wait_for_all_ranks();
 }

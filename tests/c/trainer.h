@@ -42,7 +42,7 @@ typedef struct {
 void wait_for_all_ranks(void);
 //! Collective. Returns this rank in a job of two, which are ranks 0 and 1, or 2 and 3.
 c_rank split_in_halves(c_rank const* self);
-void free_half(c_rank* half);
+void free_half(c_rank* part);
 
 // Defined in transports.cpp.
 scape_transport connect_ranks(c_rank const* self, scape_settings const* settings);

@@ -205,7 +205,7 @@ c_rank split_in_halves(c_rank const* self) {
   return half;
 }
 
-void free_half(c_rank* /*half*/) {}
+void free_half(c_rank* /*part*/) {}
 
 scape_transport connect_ranks(c_rank const* self, scape_settings const* settings) {
   if (transport_name == "own") return own_transport(self);

@@ -113,7 +113,8 @@ class gloo_communicator {
 
  private:
   friend detail::comm_lock;
-  friend detail::hints<gloo_communicator>;
+  template <class>
+  friend struct detail::hints;
   static constexpr std::string_view name = "gloo_communicator";
 
   gloo_communicator(std::unique_ptr<detail::gloo_engine> first, gloo_options const& options)

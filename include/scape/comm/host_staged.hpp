@@ -107,7 +107,8 @@ class host_staged_communicator {
 
  private:
   friend detail::comm_lock;
-  friend detail::hints<host_staged_communicator>;
+  template <class>
+  friend struct detail::hints;
 
   [[nodiscard]] engine& own() const {
     detail::expect(engine_ != nullptr, "host_staged_communicator", "it has been moved from");

@@ -33,8 +33,9 @@ def with_a_late_peer(is_apart):
         optimizer = ours(model, DELAYED, transport=transport)
         warns = is_apart and transport == "nccl" and rank == 0
         with one_warning('transport="host"') if warns else no_warning():
-            for step in range(11):
-                time.sleep(0.3 * rank)
+            for step in range(27):
+                # The audits of steps 0, 1, 2, 4, 8 and 16 wait for the late rank before the tail.
+                time.sleep(0.3 * rank * (step > 16))
                 train(model, optimizer, [step])
                 torch.cuda.synchronize()
         optimizer.deliver()

@@ -219,8 +219,9 @@ bool eventually(F const& done) {
 
 TEST_CASE("a failed send holds only its own buffer, and only until the peer has failed too") {
   if (world_size() < 2) return;
-  std::optional<host_buffer> buffer(2 * long_message);
-  host_buffer const other(long_message);
+  // Blocks of this size are mapped afresh, so they overlap nothing that MPI holds of earlier cases.
+  std::optional<host_buffer> buffer(9 * long_message);
+  host_buffer const other(9 * long_message);
   auto const message = buffer->bytes().subspan(1000, long_message);
   std::ranges::fill(buffer->bytes(), std::byte{7});
   auto comm = std::make_unique<comm_t>();

@@ -37,9 +37,8 @@ class typical_time {
     steps_[0] = seconds;
     count_ = std::min(count_ + 1, steps_.size());
     if (count_ < 2) return;
-    auto sorted = steps_;
-    std::sort(sorted.begin(), sorted.begin() + static_cast<std::ptrdiff_t>(count_));
-    estimate_ = sorted[(count_ - 1) / 2];
+    auto const [low, high] = std::minmax(steps_[0], steps_[1]);
+    estimate_ = count_ == 2 ? low : std::clamp(steps_[2], low, high);
   }
   //! Notes a step without work. Such a rank gets few new times, so one fast step must suffice.
   void skip() noexcept {

@@ -308,9 +308,9 @@ class ParameterSet:
     def forget(self, i: int) -> None:
         """Resets all that parameter `i` has from earlier steps, except its damping basis."""
         engine = self.engine
-        kept = [engine.first_moment, engine.second_moment, engine.ages, engine.weight_residual]
+        cleared = [engine.first_moment, engine.second_moment, engine.ages, engine.weight_residual]
         for state, _ in self._owned(i):
-            for values in kept:
+            for values in cleared:
                 values[state] = 0
         engine.steps[i] = 0
         engine.core.restart_boosts(*self._offsets[i : i + 2], engine.stream())

@@ -79,9 +79,11 @@ class Attendance:
             expect_working(self._comm.group, self._comm.carrier)
             Join.notify_join_context(optimizer)
         except RuntimeError as error:
-            if is_peer_lost(error) or not internals.join_throws(optimizer):
-                with guarded(self._comm.group) if is_peer_lost(error) else nullcontext():
+            if is_peer_lost(error):
+                with guarded(self._comm.group):
                     raise
+            if not internals.join_throws(optimizer):
+                raise
             self.termination = error
 
     def follow(self, requests: Sequence[Request], max_norm: float) -> tuple[list[Request], float]:

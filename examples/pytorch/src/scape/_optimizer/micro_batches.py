@@ -111,7 +111,7 @@ def _has_gradients(training: Training) -> bool:
     replica = training.replica
     if replica.in_step:
         return not replica.is_emptied
-    return any(get_gradient(p.tensor) is not None for p in training.parameters)
+    return next(_gradients(training), None) is not None
 
 
 def _gradients(training: Training) -> Iterator[torch.Tensor]:

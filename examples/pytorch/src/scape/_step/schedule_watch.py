@@ -2,7 +2,7 @@
 """Follows the learning rates and the trained layers over the steps, on the host.
 
 A sharp fall of a rate scales the weights' quantization error, as in C++: see last_rates.hpp.
-Everything else here only warns. docs/damping.md has the measurements behind the warnings.
+Everything else here only warns. docs/results/convergence.md has the measurements.
 """
 
 from __future__ import annotations

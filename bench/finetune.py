@@ -1,0 +1,117 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Fine-tunes a pretrained model under Trainer, with DDP and then with scape's defaults:
+
+    torchrun --standalone --nproc_per_node=2 -m bench.finetune
+
+No setting of scape's was chosen on this model, and the learning rate was fixed before the first
+run. The text is Python's library reference. docs/results/convergence.md has the results.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import random
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import transformers
+from scape.integrations.trainer import Trainer
+
+from .convergence.corpus import Corpus
+from .convergence.plot import STYLES
+from .convergence.rate_plot import panel_grid, save_grid
+
+CONTEXT, BATCH, HELD_OUT, EVALUATE_EVERY = 64, 4, 64, 20
+TRAINERS = {"dense": transformers.Trainer, "scape": Trainer}
+Examples = list[dict[str, list[int]]]
+Curves = dict[str, list[tuple[int, float]]]  # Each of Trainer's keys has its steps and values.
+KEYS = {"eval_loss": "validation", "loss": "training"}
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a name or a folder")
+    add("--lr", type=float, default=1e-4)
+    add("--steps", type=int, default=200)
+    add("--seed", type=int, default=1)
+    add("--out", type=Path, default=Path("build/finetune"))
+    args = parser.parse_args()
+    if int(os.environ.get("WORLD_SIZE", "1")) < 2:
+        parser.error("start it with torchrun, on at least two ranks")
+    return args
+
+
+def read_examples(model: str) -> tuple[Examples, Examples]:
+    """Returns the training and the validation examples, which come from different pages."""
+    tokenizer, pages = transformers.AutoTokenizer.from_pretrained(model), Corpus().pages
+
+    def cut(texts: list[str]) -> Examples:
+        tokens = [token for page in tokenizer(texts, verbose=False)["input_ids"] for token in page]
+        rows = (tokens[i : i + CONTEXT] for i in range(0, len(tokens) - CONTEXT, CONTEXT))
+        return [{"input_ids": row, "labels": row} for row in rows]
+
+    training = cut([page for i, page in enumerate(pages) if i % 10])
+    return training, random.Random(0).sample(cut(pages[::10]), HELD_OUT)
+
+
+def train(method: str, args: argparse.Namespace, data: tuple[Examples, Examples]) -> Curves:
+    """Leaves AdamW's settings, the schedule and the clipping at Trainer's defaults."""
+    settings = transformers.TrainingArguments(
+        str(args.out),
+        max_steps=args.steps,
+        learning_rate=args.lr,
+        seed=args.seed,
+        per_device_train_batch_size=BATCH,
+        eval_strategy="steps",
+        eval_steps=EVALUATE_EVERY,
+        eval_on_start=True,
+        prediction_loss_only=True,
+        logging_steps=EVALUATE_EVERY // 2,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+        ddp_find_unused_parameters=False,
+        use_cpu=not torch.cuda.is_available(),
+    )
+    model = transformers.AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
+    trainer = TRAINERS[method](model, settings, train_dataset=data[0], eval_dataset=data[1])
+    trainer.train()
+    log = trainer.state.log_history
+    return {key: [(row["step"], row[key]) for row in log if key in row] for key in KEYS}
+
+
+def plot(results: dict[str, Curves], path: Path) -> None:
+    figure, cells = panel_grid(len(KEYS), len(KEYS), aspect=1.6)
+    for axes, (key, title) in zip(cells, KEYS.items()):
+        for method, curves in results.items():
+            name, marker, color = STYLES[method]
+            label = "DDP + AdamW" if method == "dense" else name
+            axes.plot(*zip(*curves[key]), marker=marker, markersize=3, color=color, label=label)
+        axes.set_title(title, fontsize="medium")
+        axes.grid(color="#e2e8f0")
+        axes.spines[["top", "right"]].set_visible(False)
+    save_grid(figure, "step", "loss", path)
+
+
+def main() -> None:
+    args = parse()
+    data = read_examples(args.model)
+    results = {method: train(method, args, data) for method in TRAINERS}
+    if dist.get_rank() == 0:
+        args.out.mkdir(parents=True, exist_ok=True)
+        (args.out / "losses.json").write_text(json.dumps(results))
+        plot(results, args.out / "finetune.svg")
+        print("| step | DDP + AdamW | scape | gap |")
+        for (step, dense), (_, sparse) in zip(*(r["eval_loss"] for r in results.values())):
+            print(f"| {step} | {dense:.3f} | {sparse:.3f} | {sparse / dense - 1:+.1%} |")
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

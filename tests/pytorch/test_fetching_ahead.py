@@ -106,7 +106,23 @@ def other_passes():
     optimizer.deliver()
 
 
+def pass_into_zeroed_gradients():
+    for zeroings in 1, 2:
+        optimizer = ours(model := mlp(), {"damping": 8})
+        for step in range(2):
+            for i in optimizer.micro_batches(4):
+                loss(model, step, i).backward()
+            optimizer.step()
+            for _ in range(zeroings):
+                model.zero_grad(set_to_none=False)
+        loss(model, 2).backward()
+        with pytest.raises(RuntimeError, match="already has gradients.*micro_batches"):
+            optimizer.micro_batches(4)
+
+
 @on_host
-@pytest.mark.parametrize("case", [from_workers, follows_speeds, other_passes])
+@pytest.mark.parametrize(
+    "case", [from_workers, follows_speeds, other_passes, pass_into_zeroed_gradients]
+)
 def test_scripts_that_fetch_ahead(ranks, case):
     ranks(2, case)

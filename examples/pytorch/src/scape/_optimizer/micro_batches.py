@@ -22,6 +22,7 @@ from .._step import loss_scale
 from .._step.division import Shares, divide
 from .._step.gradient_queue import get_gradient
 from .._step.stopwatch import Mark
+from .._torch import internals
 from .fetch_ahead import PassCounter, gradient_versions
 from .later_passes import LaterPasses
 from .training import Training
@@ -29,7 +30,7 @@ from .training import Training
 NoSync = Callable[[], AbstractContextManager[None]]
 Loop = Generator[int, None, None]
 
-# This attribute marks a gradient that a step has used. If it is still there, it has been zeroed.
+# This attribute marks a gradient that a step has used, and holds its version at that time.
 _USED = "_scape_used"
 
 
@@ -118,11 +119,10 @@ def _gradients(training: Training) -> Iterator[torch.Tensor]:
     return (g for p in training.parameters if (g := get_gradient(p.tensor)) is not None)
 
 
-def _has_earlier_pass(training: Training) -> bool:
-    """Whether a backward pass has left gradients since the last step. It waits for the device only
-    if there are gradient tensors that no divided step has used."""
-    unused = [g for g in _gradients(training) if not hasattr(g, _USED)]
-    return any(local(g).to_dense().any() for g in unused)
+def _writes_since_step(gradient: torch.Tensor) -> int | None:
+    """Returns None if no divided step has used the gradient."""
+    used: int | None = getattr(gradient, _USED, None)
+    return None if used is None else internals.version_of(gradient) - used
 
 
 def _progress(training: Training) -> list[int]:
@@ -138,6 +138,7 @@ class MicroBatches:
         self._teams: tuple[object, Teams] | None = None  # with the model parts that they are for
         self._left = 0  # The number of this step's indices that the script has yet to take.
         self._has_zeroed = False  # Whether zero_grad() was called since the loop began.
+        self._zeroing_writes = {0, 1}  # These numbers of writes have left a used gradient at zero.
         self._later: LaterPasses | None = None
         # These two are set if the script has asked for a second index before its first pass. The
         # second has the passes that had run when the iterator ended, and the iterator's marks.
@@ -164,7 +165,7 @@ class MicroBatches:
                 "scape: this step already has gradients of another division; call micro_batches() "
                 "once per step, before the first backward pass"
             )
-        if not has_begun and _has_earlier_pass(training):
+        if not has_begun and self._has_earlier_pass():
             raise RuntimeError(
                 "scape: this step already has gradients, which would be scaled like a micro-batch; "
                 "run every backward pass inside the loop over micro_batches(), or call zero_grad()"
@@ -207,7 +208,7 @@ class MicroBatches:
         was_open = self._close_loop()
         self._check_count()
         for gradient in _gradients(self._training) if self._training.replica.shares.total else ():
-            setattr(gradient, _USED, True)
+            setattr(gradient, _USED, internals.version_of(gradient))
         if self._later is not None:
             if was_open and self._has_zeroed and _has_gradients(self._training):
                 self._later.note_gradient()  # The gradients may be those of an ordinary batch.
@@ -224,6 +225,17 @@ class MicroBatches:
                 "speed is not measured, and all backward passes count as its micro-batches; loop "
                 "over micro_batches() directly"
             )
+
+    def _has_earlier_pass(self) -> bool:
+        """Whether a backward pass has left gradients since the last step. It waits for the device
+        only for new gradient tensors, and for those with more writes than zeroing has taken."""
+        for gradient in _gradients(self._training):
+            writes = _writes_since_step(gradient)
+            if writes not in self._zeroing_writes:
+                if local(gradient).to_dense().any():
+                    return True
+                self._zeroing_writes.add(writes or 0)
+        return False
 
     def _close_loop(self) -> bool:
         """Ends a loop whose iterator the script has kept, and its no_sync(). Returns whether there

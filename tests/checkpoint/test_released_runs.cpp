@@ -105,7 +105,8 @@ struct run {
   std::string name;
   wire format = wire::float4, residual_format = wire::float32;
   int damping = 0, delay = 0, buckets = 0;
-  int ranks = 2;  //!< The number of ranks on which the release continued.
+  int damped_ramp_steps = -1;  //!< An undamped run has a warm-up of 8 steps.
+  int ranks = 2;               //!< The number of ranks on which the release continued.
   layout_options shards{};
 
   [[nodiscard]] bool is(char const* kind) const { return name.ends_with(kind); }
@@ -192,7 +193,7 @@ void on_ranks(int ranks, problem const& p, run const& r, sparse_optimizer_option
   options.buckets = r.buckets;
   options.damping = r.damping;
   options.delay = r.delay;
-  options.ramp_steps = r.damping > 0 ? -1 : 8;
+  options.ramp_steps = r.damping > 0 ? r.damped_ramp_steps : 8;
   if (r.delay == 0) options.delay_start = -1;
   auto const l =
       p.tensors.empty() ? layout(p.size, ranks) : layout(p.size, ranks, p.tensors, r.shards);
@@ -290,7 +291,8 @@ void check_runs(problem const& p, sparse_optimizer_options const& options,
     auto const want = recorded(p, r.name);
     directory_copy const copy(r.name);
     // The step that "sums" has in flight was skipped.
-    CHECK((want.saved != want.delivered) == (r.delay > 0 && !r.is("sums")));
+    bool const delays = r.delay > 0 && p.saved_at > r.damped_ramp_steps;
+    CHECK((want.saved != want.delivered) == (delays && !r.is("sums")));
     auto const resume = [&](job& j) { check_resumed(j, r, copy.path, want); };
     for (int const ranks : {r.ranks, r.ranks + 1}) on_ranks(ranks, p, r, options, resume);
     if (r.delay == 0 || p.sharp) continue;
@@ -306,8 +308,8 @@ std::vector<parameter_span> two_matrices_and_a_norm(int first, int second, int n
       {.name = "norm", .offset = first + second, .length = norm, .policy = span_policy::always}};
 }
 
-//! The problem of 0.6.0 and 0.7.0. At step 61, new bases are in flight, and momentum decays alike
-//! in both releases. 0.7.0's boosts are 4 there, and grow within the later steps.
+//! The problem since 0.6.0. At step 61, new bases are in flight, and momentum decays alike in all
+//! these releases. 0.7.0's boosts are 4 there, and grow within the later steps.
 problem steady_drift(std::vector<parameter_span> const& tensors) {
   return {.size = tensors.back().offset + tensors.back().length,
           .tensors = tensors,
@@ -320,16 +322,29 @@ problem steady_drift(std::vector<parameter_span> const& tensors) {
           .other_masks = {0.02, 0.3, 0.5}};
 }
 
+//! No smaller matrix gets 8 directions.
+problem square_matrix(int saved_at) {
+  auto p = steady_drift({{.name = "square", .offset = 0, .length = 1024, .columns = 32},
+                         {.name = "vector", .offset = 1024, .length = 32, .columns = 1}});
+  p.saved_at = saved_at;
+  return p;
+}
+
+TEST_CASE("runs of eb4fdb1 resume: the recipe, while damping fades in and with the delay") {
+  auto const recipe = [](std::string const& name) {
+    return run{.name = name, .damping = 8, .delay = 1, .damped_ramp_steps = 64};
+  };
+  check_runs(square_matrix(45), {.max_norm = 1}, {recipe("eb4fdb1/cpp/warm-up")});
+  check_runs(square_matrix(93), {.max_norm = 1}, {recipe("eb4fdb1/cpp/recommended")});
+}
+
 TEST_CASE("runs of d12e4ed and ded3a56 resume: the recommended settings, in formats 18 and 14") {
-  // No smaller matrix gets 8 directions.
-  check_runs(steady_drift({{.name = "square", .offset = 0, .length = 1024, .columns = 32},
-                           {.name = "vector", .offset = 1024, .length = 32, .columns = 1}}),
-             {.max_norm = 1},
+  check_runs(square_matrix(61), {.max_norm = 1},
              {{.name = "d12e4ed/cpp/recommended", .damping = 8, .delay = 1},
               {.name = "ded3a56/cpp/recommended", .damping = 8, .delay = 1}});
 }
 
-TEST_CASE("runs of d12e4ed and ded3a56 resume: other matrices, in formats 19 to 21 and 15 to 17") {
+TEST_CASE("runs since ded3a56 resume: other matrices, in formats 19 to 21 and 15 to 17") {
   auto const with_buckets = [](std::string const& name) {
     return run{
         .name = name, .residual_format = wire::bfloat16, .damping = 2, .delay = 1, .buckets = 2};
@@ -340,7 +355,10 @@ TEST_CASE("runs of d12e4ed and ded3a56 resume: other matrices, in formats 19 to 
            {.name = "transposed", .offset = 240, .length = 128, .columns = 8, .transposed = true},
            {.name = "vector", .offset = 368, .length = 16, .columns = 1}}),
       {.density = 0.25, .max_norm = 100},
-      {with_buckets("d12e4ed/cpp/buckets"),
+      {with_buckets("eb4fdb1/cpp/buckets"),
+       {.name = "eb4fdb1/cpp/mean", .damping = 2, .delay = 1},
+       {.name = "eb4fdb1/cpp/failed", .damping = 2},
+       with_buckets("d12e4ed/cpp/buckets"),
        {.name = "d12e4ed/cpp/mean", .damping = 2, .delay = 1},
        {.name = "d12e4ed/cpp/failed", .damping = 2},
        with_buckets("ded3a56/cpp/buckets"),

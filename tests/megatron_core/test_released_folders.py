@@ -16,11 +16,16 @@ RECOMMENDED = {"density": 0.1, "damping": 8, "delay": 1}
 # Each row has scape's options, the step of the save, and the bound on the later updates' error.
 # By step 61, momentum decays alike in 0.6.0 and later releases. 0.5.0 damped by another rule.
 RUNS = {
+    "eb4fdb1/megatron": ({"recipe": "recommended"}, 70, 0.02),
     "d12e4ed/megatron": (RECOMMENDED, 12, 0.02),
     "ded3a56/megatron": (RECOMMENDED, 61, 0.02),
     "6083d4c/megatron": (RECOMMENDED, 12, 0.15),
     "427423d/megatron": (SPARSE, 12, 0.02),
 }
+
+
+def delays(name: str) -> bool:
+    return RUNS[name][0] is not SPARSE
 
 
 def new_run(name: str, seed: int) -> Run:
@@ -33,7 +38,7 @@ def new_run(name: str, seed: int) -> Run:
 def go_on(name: str, run: Run) -> Record:
     def after(steps: int):
         run.train(steps)
-        if "delay" in RUNS[name][0]:
+        if delays(name):
             run.optimizer.deliver()
         return flat(run.parameters())
 
@@ -47,9 +52,9 @@ def write(name: str) -> None:
 
 
 def resume(name: str) -> None:
-    run, (options, _, bound) = new_run(name, seed=1).load(Path("checkpoint")), RUNS[name]
+    run, bound = new_run(name, seed=1).load(Path("checkpoint")), RUNS[name][2]
     got, want = go_on(name, run), released.read_record(name)
-    assert (want["saved"] != want["delivered"]).any() == ("delay" in options)
+    assert (want["saved"] != want["delivered"]).any() == delays(name)
     released.expect_same_state(got, want)
     released.expect_same_moves(got, want, delivered=0.02, later=bound)
     assert run.copies_are_equal()

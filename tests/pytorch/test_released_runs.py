@@ -60,6 +60,13 @@ RECOMMENDED = Problem(
     same_masks=(0.02, 0.02, 0.02),
     other_masks=(0.02, 0.25, 0.4),
 )
+# The recipe's warm-up ends, and its delay begins, in step 64.
+RECIPE = replace(
+    RECOMMENDED,
+    options={"lr": 2e-3, "weight_decay": 0.1, "recipe": "recommended", "max_grad_norm": 1},
+    saved_at=93,
+    other_masks=(0.02, 0.4, 0.4),
+)
 MATRICES = replace(
     RECOMMENDED,
     shapes={"transposed.weight": (12, 16), "conv": (8, 2, 3, 3), "experts": (2, 4, 33)},
@@ -100,6 +107,15 @@ BY_RANK = Problem(
 
 # Each row has the problem, the numbers of ranks that resume it (the release's first), and options.
 RUNS = {
+    "eb4fdb1/pytorch/recommended": (RECIPE, (2, 1), {}),
+    "eb4fdb1/pytorch/warm-up": (
+        replace(RECOMMENDED, options=RECIPE.options, saved_at=45),
+        (2, 1),
+        {},
+    ),
+    "eb4fdb1/pytorch/buckets": (MATRICES, (2, 1), {**OVERLAP, "delay": 1}),
+    "eb4fdb1/pytorch/mean": (MATRICES, (2, 1), {"save_mean_residual": True, "delay": 1}),
+    "eb4fdb1/pytorch/failed": (MATRICES, (2, 1), {}),
     "d12e4ed/pytorch/recommended": (RECOMMENDED, (2, 1), {}),
     "d12e4ed/pytorch/buckets": (MATRICES, (2, 1), {**OVERLAP, "delay": 1}),
     "d12e4ed/pytorch/mean": (MATRICES, (2, 1), {"save_mean_residual": True, "delay": 1}),
@@ -250,14 +266,15 @@ def expect_whole_state(job: Job, want: Record) -> None:
 
 def expect_same_run(job: Job, want: Record) -> None:
     got = job.go_on("next" in want)
-    assert np.array_equal(got["saved"], got["delivered"]) != ("delay" in job.options)
+    delays = "delay" in job.options or job.problem is RECIPE
+    assert np.array_equal(got["saved"], got["delivered"]) != delays
     if job.problem is LAYER:  # Its release recorded the moments of the first parameter only.
         got.update({key: got[key][: 16 * 31].reshape(16, 31) for key in ("exp_avg", "exp_avg_sq")})
     released.expect_same_state(got, want)
     same_masks = dist.get_world_size() == job.savers and "save_mean_residual" not in job.options
     limits = job.problem.same_masks if same_masks else job.problem.other_masks
     bounds = dict(zip(("delivered", "next", "later"), limits))
-    if "damping" not in job.options:
+    if not job.options.keys() & {"damping", "recipe"}:
         released.expect_same_moves(got, want, **bounds)
         return
     end = 0

@@ -20,6 +20,7 @@ RECOMMENDED = {"density": 0.1, "damping": 8, "delay": 1}
 # Each row has scape's options, the step of the save, and the bound on the later updates' error.
 # By step 61, momentum decays alike in 0.6.0 and later releases. 0.5.0 damped by another rule.
 RUNS = {
+    "eb4fdb1/torchtitan": ({"recipe": "recommended"}, 70, 0.02),
     "d12e4ed/torchtitan": (RECOMMENDED, 12, 0.02),
     "ded3a56/torchtitan": (RECOMMENDED, 61, 0.02),
     "6083d4c/torchtitan": (RECOMMENDED, 12, 0.15),
@@ -87,7 +88,7 @@ def test_a_released_folder_resumes(launch, tmp_path, name):
 
 
 @pytest.mark.gloo_only("the releases recorded these runs on CPUs")
-@pytest.mark.parametrize("name", ["d12e4ed/torchtitan", "427423d/torchtitan"])
+@pytest.mark.parametrize("name", ["eb4fdb1/torchtitan", "d12e4ed/torchtitan", "427423d/torchtitan"])
 def test_without_options_it_keeps_its_rule(launch, tmp_path, name):
     shutil.copytree(FIXTURES / name / "checkpoint", tmp_path / "checkpoint")
     launch(2, resume, name, False)

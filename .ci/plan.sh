@@ -51,7 +51,7 @@ torchft_gpu          5/8     40
 torchtitan_gpu       2/8     90
 pytorch_gpu_extras   7/24   470
 pytorch_extras       23/24 1010
-frameworks_extras    11/24  650
+frameworks_extras    11/24  650  docs/guide.md docs/pytorch/launching.md
 megatron_extras      14/24  630
 torchft_extras       23/24  230
 torchtitan_extras    9/24  1620

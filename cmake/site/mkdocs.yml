@@ -60,6 +60,7 @@ plugins:
 nav:
   - Home:
       - Overview: README.md
+      - docs/guide.md
       - All pages: docs/README.md
       - docs/upgrading.md
       - CHANGELOG.md
@@ -80,7 +81,6 @@ nav:
       - C++ API: api/cpp/index.html
   - PyTorch:
       - Installation: docs/pytorch/install.md
-      - Getting started: docs/pytorch/start.md
       - Options and limits: docs/pytorch/reference.md
       - Parallelism: docs/pytorch/parallelism.md
       - Checkpoints: docs/pytorch/checkpoints.md
@@ -94,7 +94,7 @@ nav:
       - Membership with torchft: docs/pytorch/membership.md
       - api/python.md
       - api/integrations.md
-  - Guides:
+  - Settings and help:
       - The recipe and damping: docs/damping.md
       - Delay: docs/delay.md
       - Transports: docs/transports.md

@@ -1,9 +1,10 @@
 #!/bin/sh
 # SPDX-License-Identifier: Apache-2.0
-# manual.sh <source folder> <work folder> host|nccl|api_docs
+# manual.sh <source folder> <work folder> host|nccl|api_docs|guide
 # Runs the build commands of the README, and of install.md and trainer.md in docs/cpp, as they are
 # written, in a folder like the reader's. The pages' own programs take minutes to compile and run in
-# other tests, so a small one stands in for them. Exits with 77 if a tool is missing.
+# other tests, so a small one stands in for them, except in the part `guide`.
+# It exits with 77 if a tool is missing.
 set -eu
 source=$1 work=$2
 rm -rf "$work"
@@ -11,7 +12,8 @@ mkdir -p "$work"
 cd "$work"
 ln -s "$source" scape
 trap 'rm scape' EXIT # the build folder may lie within the sources
-awk -f scape/tests/docs/blocks.awk scape/README.md scape/docs/cpp/install.md scape/docs/cpp/trainer.md
+awk -f scape/tests/docs/blocks.awk scape/README.md scape/docs/cpp/install.md scape/docs/cpp/trainer.md \
+  scape/docs/guide.md
 
 need() {
   command -v "$1" >/dev/null && return
@@ -54,6 +56,16 @@ case $3 in
     sed 's/=native/=80 -DCMAKE_CUDA_RUNTIME_LIBRARY=Shared/' trainer_2.sh >cmake.sh
     run_and_expect_output nvcc.sh
     run_and_expect_output cmake.sh
+    ;;
+  guide) # Its last two blocks build the C++ program, and then train and resume it.
+    need g++
+    sed 1d README_1.inc | g++ -std=c++20 -fsyntax-only -Iscape/include -x c++ - # has its headers
+    sed 1d guide_1.inc >app.cpp
+    cp guide_1.cmake CMakeLists.txt
+    sh -eux guide_7.sh
+    sh -eux guide_8.sh | tee output
+    [ "$(cut -d : -f 1 output | xargs)" = "$(seq -f 'step %g' 0 50 350 | xargs)" ]
+    grep -q '^step 350: loss 0\.0' output
     ;;
   api_docs)
     need doxygen

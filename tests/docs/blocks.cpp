@@ -16,7 +16,9 @@
 
 #include <array>
 #include <cstdint>
+#include <cstdio>
 #include <memory>
+#include <random>
 #include <span>
 #include <string>
 #include <utility>
@@ -93,6 +95,10 @@ void across_sites(scape::owning_optimizer<scape::adamw, scape::thread_communicat
 #if __has_include(<gloo/context.h>)
 void start_gloo(int rank, int size) {
 #include "communicators_1.inc"
+}
+
+namespace guide_page {
+#include "guide_1.inc"  // its headers are included above
 }
 #endif
 

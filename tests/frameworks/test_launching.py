@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Runs the commands of docs/pytorch/launching.md on this machine, with stand-ins for Slurm."""
+"""Runs the commands of the guide and of docs/pytorch/launching.md on this machine, with stand-ins
+for Slurm."""
 
 import os
 import re
@@ -8,11 +9,13 @@ import subprocess
 import sys
 
 import pytest
+import torch
 from manual_blocks import ROOT, manual_blocks
 
 pytestmark = pytest.mark.slow  # every torchrun and every worker imports torch
 
-PAGE = "pytorch/launching.md"
+COMMANDS = [b.code for p in ("guide.md", "pytorch/launching.md") for b in manual_blocks(p, "sh")]
+SCRIPT, PER_SITE = (block.code for block in manual_blocks("guide.md", "python"))
 STAND_INS = {
     "scontrol": '[ "$*" = "show hostnames $SLURM_JOB_NODELIST" ] && printf "localhost\\nother\\n"',
     "srun": """
@@ -27,7 +30,7 @@ STAND_INS = {
 
 def shell_block(text):
     """The one block with this text, on a free port."""
-    (code,) = [block.code for block in manual_blocks(PAGE, "sh") if text in block.code]
+    (code,) = [code for code in COMMANDS if text in code]
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return re.sub(r"\b29[45]00\b", str(probe.getsockname()[1]), code).rstrip()
@@ -37,6 +40,7 @@ def shell_block(text):
 def start(tmp_path):
     """Starts a script in a folder like the reader's."""
     (tmp_path / "examples").symlink_to(ROOT / "examples")
+    (tmp_path / "my_train.py").write_text(SCRIPT)
     for name, body in STAND_INS.items():
         (tmp_path / name).write_text(f"#!/bin/sh -e\n{body}\n")
         (tmp_path / name).chmod(0o755)
@@ -62,32 +66,61 @@ def output_of(*processes):
     return output
 
 
-@pytest.mark.parametrize("flag", ["--node-rank", "--rdzv-id=run-1"], ids=["static", "c10d"])
+def losses_in(output):
+    found = re.findall(r"step (\d+): loss (\d\.\d+)", output)
+    return {int(step): float(loss) for step, loss in found}
+
+
+def same_weights(first, second):
+    return all(map(torch.equal, torch.load(first).values(), torch.load(second).values()))
+
+
+def test_the_guides_script_trains_and_resumes_bitwise(start, tmp_path):
+    first = output_of(start(shell_block("# the loss falls")))
+    assert losses_in(first)[200] < 0.01 and first.count("density 0.11") == 6
+    more = shell_block("my_train.py --steps 400")
+    assert min(losses_in(output_of(start(more)))) == 225
+    (tmp_path / "model.pt").rename(tmp_path / "resumed.pt")
+    assert min(losses_in(output_of(start(f"rm -r checkpoints && {more}")))) == 25
+    assert same_weights(tmp_path / "model.pt", tmp_path / "resumed.pt")
+
+
+def test_each_of_two_sites_restarts_alone(start, tmp_path):
+    script = re.sub(r"(?s)def save\(.*?\n(?=def clock\()", PER_SITE, SCRIPT)
+    for site in range(2):
+        (tmp_path / f"site-{site}").mkdir()
+        (tmp_path / f"site-{site}" / "my_train.py").write_text(script)
+    command = "cd site-$NODE && " + shell_block('--ranks-per-node "$GPUS"')
+    output = output_of(*[start(command, HEAD="127.0.0.1", NODE=n, GPUS=2) for n in range(2)])
+    assert losses_in(output)[200] < 0.01
+    alone = losses_in(output_of(start("cd site-1 && " + shell_block("my_train.py --steps 400"))))
+    assert min(alone) == 225 and alone[400] < losses_in(output)[200]
+
+
+@pytest.mark.parametrize("flag", ["for optimizer in", "--rdzv-id=run-1"], ids=["static", "c10d"])
 def test_torchrun_trains_on_two_nodes(flag, start):
-    command = shell_block(flag) + " --steps 20 --layers 1 --width 32 --context 16"
+    small = "--steps 20 --layers 1 --width 32 --context 16"
+    command = re.sub(r"(--ranks-per-node auto.*)", rf"\1 {small}", shell_block(flag))
     output = output_of(*[start(command, HEAD="127.0.0.1", NODE=n, GPUS=1) for n in range(2)])
-    first, last = map(float, re.findall(r"loss (\S+)", output))
-    assert last < first
+    losses = [*map(float, re.findall(r"loss (\S+)", output))]
+    assert len(losses) == (6 if "for" in flag else 2)
+    assert all(last < first for first, last in zip(losses[::2], losses[1::2]))
 
 
 def test_the_job_resumes_after_a_failure_and_on_fewer_nodes(start, tmp_path):
-    (block,) = (block for block in manual_blocks(PAGE, "python") if block.script)
-    script, checkpoints = tmp_path / block.script, tmp_path / "checkpoints"
+    script = tmp_path / "my_train.py"
 
     def submit(nodes):
         slurm = {"SLURM_JOB_NUM_NODES": nodes, "SLURM_JOB_NODELIST": "list", "SLURM_JOB_ID": 7}
-        output = output_of(start(shell_block("#SBATCH"), block.script, **slurm))
-        found = re.findall(r"rank (\d): steps (\d+ to \d+), loss (\d\.\d+)", output)
-        return {(int(rank), steps): float(loss) for rank, steps, loss in found}
+        return output_of(start(shell_block("#SBATCH"), script.name, **slurm))
 
-    failure = "    assert (step, start, dist.get_rank()) != (70, 0, 1)\n"
-    script.write_text(block.code.replace("    opt.step()\n", failure + "    opt.step()\n"))
-    losses = submit(2)
-    assert set(losses) == {(rank, steps) for rank in (0, 1) for steps in ("0 to 50", "50 to 100")}
-    assert losses[0, "50 to 100"] < losses[0, "0 to 50"] / 4
+    fail_once = "    if (step, rank) == (135, 1) and not os.path.exists('failed'):\n"
+    fail_once += "        Path('failed').touch(), os._exit(1)\n"
+    script.write_text(SCRIPT.replace("    opt.step()\n", fail_once + "    opt.step()\n"))
+    output = submit(2)
+    assert [output.count(f"step {step}:") for step in (100, 125, 150)] == [1, 2, 1]
+    assert losses_in(output)[200] < 0.01
 
-    script.write_text(block.code)
-    (checkpoints / "100" / ".metadata").unlink()  # as after a kill during that save
-    fewer = submit(1)
-    assert set(fewer) == {(0, "50 to 100")}
-    assert fewer[0, "50 to 100"] < losses[0, "0 to 50"] / 4
+    (tmp_path / "checkpoints/200/.metadata").unlink()  # as after a kill during that save
+    fewer = losses_in(submit(1))
+    assert min(fewer) == 125 and fewer[200] < 0.01

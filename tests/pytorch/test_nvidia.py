@@ -108,7 +108,7 @@ def test_each_route_gives_the_bits_of_the_host(ranks, per_machine, options, shor
 
 
 def two_sites(folder, transport):
-    block, _ = manual_blocks("pytorch/launching.md", "python")
+    (block,) = manual_blocks("pytorch/launching.md", "python")
     model, device = mlp(), machine.device()
     with pytest.raises(ValueError, match="node_pg_options is 'IB', expected a ProcessGroupNCCL"):
         ours(model, node_pg_options="IB")

@@ -8,7 +8,7 @@
     ...  # the training loop
     opt.deliver()
 
-See docs/pytorch/start.md in the repository.
+See docs/guide.md in the repository.
 """
 
 from . import _compat, _cpu_check  # noqa: F401 (the check must precede _core)

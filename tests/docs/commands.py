@@ -185,7 +185,7 @@ def check_block(block: str) -> list[str]:
     if syntax.returncode != 0:
         return [syntax.stderr.strip()]
     for folder in re.findall(r"-B +(build\S*)", block):  # of a user's own project
-        block = block.replace(f" {folder}", " own_build")
+        block = re.sub(rf"(?<!\S){re.escape(folder)}", "own_build", block)
     return [problem for words in commands(block) for problem in check_command(words)]
 
 

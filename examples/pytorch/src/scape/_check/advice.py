@@ -94,7 +94,7 @@ def memory_table(budget: Budget, has_activations: bool) -> Iterator[str]:
 
 
 def timeout(minutes: int) -> Iterator[str]:
-    yield f"A flush or the first broadcast needs at least timeout=timedelta(minutes={minutes}) in"
+    yield f"A dense step or a broadcast needs at least timeout=timedelta(minutes={minutes}) in"
     yield "init_process_group; torch's default is 10 minutes on NCCL, and 30 on gloo. Add the time"
     yield "for which one rank may compile, evaluate or save while the others wait."
 
@@ -148,7 +148,7 @@ def verdict(
     yield f"A step takes {seconds:.3f} s, which is {ddp / seconds:.1f} times as fast as DDP."
     yield f"Of that, the optimizer's update takes {cost.update:.3f} s on this rank's device."
     if (beside := cost.pack + cost.shard + cost.select) > passes.seconds:
-        yield f"Its work beside the model takes {beside:.3f} s, which outlasts the compute."
+        yield f"The optimizer's background work takes {beside:.3f} s, which outlasts the compute."
     warm_up = RECIPES[RECIPE_NAMES[choice]]["ramp_steps"]
     yield f"The first {warm_up} steps are slower, since they send more and wait for the network."
     if residual.is_offloaded:

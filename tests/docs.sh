@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: Apache-2.0
 # docs.sh <source folder>: every link of the documentation leads somewhere, its tables and commands
 # name the options there are, its text the library's names and messages, its Python has no syntax
-# error, all its C++ and CMake is in tests that build it, and it shows the quickstart as it is.
+# error, and all its C++ and CMake is in tests that build it.
 set -u
 cd "$1" || exit 1
 wrong=0
@@ -88,9 +88,6 @@ missing=$(sed -n '/^| message/,/^$/p' docs/troubleshooting.md | cut -d '|' -f 2 
     printf '"%s" ' "$part"
 done)
 [ -z "$missing" ] || complain "docs/troubleshooting.md quotes what no source has: $missing"
-
-sed -n '/^<!-- quickstart -->/,/^<!-- .quickstart -->/p' docs/cpp/optimizer.md | sed '1,2d' | sed '$d' | sed '$d' |
-  cmp - examples/quickstart/quickstart.cpp || complain 'docs/cpp/optimizer.md shows another quickstart'
 
 # The manual's C is quoted from the examples.
 foreign=$(sed -n '/^```c$/,/^```$/s/^ *//p' $manual | grep -v '^```\|^//' |

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! @file
 //! Compiles the documentation's blocks of C++, with what their readers have around them. Those for
-//! GPUs are in tests/nccl/readme.cuh; optimizer_1.inc is the quickstart, which docs.sh compares.
+//! GPUs are in tests/nccl/readme.cuh.
 
 #include <scape/checkpoint.hpp>
 #include <scape/gather.hpp>
@@ -35,9 +35,9 @@ struct network {
 };
 
 void from_adamw(scape::thread_communicator& comm, network& net, std::int64_t steps) {
+#include "optimizer_1.inc"
 #include "optimizer_2.inc"
-#include "optimizer_3.inc"
-#include "optimizer_5.inc"
+#include "optimizer_4.inc"
 }
 
 void in_buckets(scape::thread_communicator& comm, scape::layout const& layout, network& net,
@@ -70,7 +70,7 @@ void through_losses(std::unique_ptr<job> now, std::vector<float>& weights,
 }
 
 void choose_layout(scape::thread_communicator& comm, std::int64_t n) {
-#include "optimizer_4.inc"
+#include "optimizer_3.inc"
 }
 
 using adamw = scape::sparse_optimizer<scape::adamw, scape::thread_communicator>;

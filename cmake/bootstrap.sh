@@ -94,7 +94,7 @@ demo() {
   build "$source/build/demo" --target "${1##*/}"
   say "training into $out"
   "$source/build/demo/examples/$1" --suite "$2" --steps "$3" --out "$out" ${4:+"$4"} ||
-    fail 'the training failed'
+    fail 'the training did not finish'
   [ -s "$out/report.html" ] || fail "the training left no $out/report.html"
   say "done: $(cd "$out" && pwd)/report.html"
 }

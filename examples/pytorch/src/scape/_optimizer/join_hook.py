@@ -39,6 +39,7 @@ class Hook(JoinHook):  # type: ignore[misc]
         self._every = training, *training.followers
         self._attendance = training.attendance or join.Attendance(training.replica.replicas)
         training.attendance, self._attendance.divides_by_all = self._attendance, divides_by_all
+        training.replica.note_join()
 
     def main_hook(self) -> None:
         """Takes a step that this rank's script does not take."""

@@ -167,6 +167,7 @@ class Replica:
         nodes = [each.node for each in self.parameter_sets if each.node]
         self.checks_waits = self.comm.checks_waits and all(each.checks_waits for each in nodes)
         self._to_abort: list[dist.ProcessGroup] = []
+        self._join_group: weakref.ref[dist.ProcessGroup] | None = None
         if replicas.size > 1 and self.checks_waits:
             used = [replicas.group or dist.group.WORLD, self.within, between]
             if tail is not None:
@@ -337,6 +338,11 @@ class Replica:
             # A single rank waits for no collective, so it would never run this check otherwise.
             link.lifeline.check()
 
+    def note_join(self) -> None:
+        """Call it when the optimizer enters torch's Join."""
+        if not self.replicas.nccl:
+            self._join_group = weakref.ref(self.replicas.group or dist.group.WORLD)
+
     def note_left(self) -> None:
         self.status = self.status.then(Status.LEFT)
 
@@ -345,8 +351,9 @@ class Replica:
 
         A replica that regroup() made also stops. With `close`, it closes the user's process group,
         so that no peer keeps waiting for this rank. Other replicas leave their groups open, since
-        the script may need them for a new optimizer. The exception is an `error` on NCCL with
-        blocking waits, where only aborting the groups ends the waiting kernels.
+        the script may need them for a new optimizer. There are two exceptions after an `error`.
+        On NCCL with blocking waits, only aborting the groups ends the waiting kernels. On gloo
+        under Join, a rank that has run out may be waiting for this one in Join's own all-reduce.
         """
         if self.status not in (Status.RUNNING, Status.FAILED):
             return
@@ -357,6 +364,9 @@ class Replica:
             self.queue.failure = self._failure
         for group in self._to_abort if close and error is not None else ():
             aborts.abort(group, self.comm.memory.device, error)
+        join_group = self._join_group and self._join_group()
+        if close and error is not None and join_group is not None:
+            standalone.close(join_group)
         if (copies := self.groups.parts) is not None:
             if close and self.comm.checks_waits:
                 standalone.close(self.replicas.group)

@@ -2,7 +2,7 @@
 """Finds dense training's best rate on models of growing size, and runs undamped scape at it.
 
 The three Llamas take about 6.5 CPU-hours. `pretrained` takes 2, and downloads distilgpt2 from
-Hugging Face. Repeating a command resumes it. See "Model size" in docs/results/convergence.md.
+Hugging Face. Repeating a command resumes it. docs/results/convergence.md has the results.
 """
 
 from __future__ import annotations

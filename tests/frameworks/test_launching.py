@@ -10,6 +10,7 @@ import sys
 
 import pytest
 import torch
+from forking import need_gpus
 from manual_blocks import ROOT, manual_blocks
 
 pytestmark = pytest.mark.slow  # every torchrun and every worker imports torch
@@ -83,6 +84,23 @@ def test_the_guides_script_trains_and_resumes_bitwise(start, tmp_path):
     (tmp_path / "model.pt").rename(tmp_path / "resumed.pt")
     assert min(losses_in(output_of(start(f"rm -r checkpoints && {more}")))) == 25
     assert same_weights(tmp_path / "model.pt", tmp_path / "resumed.pt")
+
+
+@pytest.mark.gpu_only
+def test_the_guides_script_trains_and_resumes_on_gpus(start, tmp_path, device_type):
+    """For the emulator, the model is narrower and the runs are shorter than the guide's."""
+    need_gpus(2)
+    (tmp_path / "my_train.py").write_text(SCRIPT.replace("1024", "32"))
+    gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1")
+    command = shell_block("my_train.py --steps 400")
+    first, resumed = (
+        losses_in(output_of(start(command.replace("400", steps), CUDA_VISIBLE_DEVICES=gpus)))
+        for steps in ("100", "125")
+    )
+    assert list(resumed) == [125] and resumed[125] < first[100] < first[75] < first[25]
+    devices = set()
+    torch.load(tmp_path / "model.pt", lambda storage, device: devices.add(device) or storage)
+    assert devices == {"cuda:0"}
 
 
 def test_each_of_two_sites_restarts_alone(start, tmp_path):

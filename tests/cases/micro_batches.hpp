@@ -4,6 +4,7 @@
 //! @file
 //! next_micro_batch() on every communicator.
 
+#include <barrier>
 #include <cstdint>
 #include <numeric>
 #include <type_traits>
@@ -41,9 +42,13 @@ std::vector<std::int64_t> own_micro_batches(auto& opt, std::int64_t total) {
 // The times are made up: a node's last rank is the slow one, and node 1 takes three times as long.
 TEST_CASE_TEMPLATE("a step is divided by the ranks' times, as shares and a divisor would", Backend,
                    COMMUNICATORS) {
-  in_each_mode<Backend>([](auto& ranks, int width, auto o) {
+  std::barrier<> two(2), four(4);
+  in_each_mode<Backend>([&](auto& ranks, int width, auto o) {
     int const nodes = ranks.size() / width, node = ranks.rank() / width;
     if (nodes != 2) return;
+    // The last mode's optimizers free pinned memory, which waits for all devices. So no rank may
+    // begin this mode's collectives before all have left that one.
+    if (Backend::cuda) (ranks.size() == 2 ? two : four).arrive_and_wait();
     if (o.lag == 0) o.skip_nonfinite = false;  // Such a step has no small all-gather of its own.
     auto const l = matrix_layout(ranks.size());
     delays::trainer<Backend, std::remove_cvref_t<decltype(ranks)>> divided(ranks, l, o);

@@ -100,13 +100,16 @@ TEST_CASE("the first delayed step warns of channels that the delay makes needles
   nccl_communicator const parent(nccl_unique_id(), 0, 1);
   std::vector<std::uint64_t> machines(16);
   std::iota(machines.begin(), machines.end(), 0);
+  // Without a config, the split would inherit the channels of its non-blocking parent.
+  ncclConfig_t const defaults = NCCL_CONFIG_INITIALIZER;
+  nccl_options const options{.config = defaults};
   for (int const milliseconds : {1, 10, 100}) {
     detail::rank_survey const found{machines, std::chrono::milliseconds(milliseconds)};
     struct surveyed : nccl_communicator {
-      surveyed(ncclComm_t comm, detail::rank_survey const& survey)
-          : nccl_communicator(
-                std::make_unique<detail::nccl_engine>(comm, 0, 0, nccl_options{}, survey), {}) {}
-    } comm(parent.native_handle(), found);
+      surveyed(ncclComm_t comm, nccl_options const& given, detail::rank_survey const& survey)
+          : nccl_communicator(std::make_unique<detail::nccl_engine>(comm, 0, 0, given, survey),
+                              {}) {}
+    } comm(parent.native_handle(), options, found);
     warning_log const log;
     for (int step = 0; step < 2; ++step) detail::hints<nccl_communicator>::note_delay(comm);
     CHECK(warning_log::count("minCTAs = 1") == (milliseconds == 10 ? 1 : 0));

@@ -3,8 +3,8 @@
 
     torchrun --standalone --nproc_per_node=2 -m bench.finetune
 
-No setting of scape's was chosen on this model, and the learning rate was fixed before the first
-run. The text is Python's library reference. docs/results/convergence.md has the results.
+Each method's losses are stored under --out as soon as it finishes, so `--train scape` reuses DDP's.
+The text is Python's library reference. docs/results/convergence.md has the results.
 """
 
 from __future__ import annotations
@@ -41,8 +41,15 @@ def parse() -> argparse.Namespace:
     add("--steps", type=int, default=200)
     add("--seed", type=int, default=1)
     add("--out", type=Path, default=Path("build/finetune"))
+    add(
+        "--train",
+        nargs="*",
+        choices=TRAINERS,
+        default=list(TRAINERS),
+        help="the methods to train; the report takes the others from --out",
+    )
     args = parser.parse_args()
-    if int(os.environ.get("WORLD_SIZE", "1")) < 2:
+    if args.train and int(os.environ.get("WORLD_SIZE", "1")) < 2:
         parser.error("start it with torchrun, on at least two ranks")
     return args
 
@@ -99,18 +106,45 @@ def plot(results: dict[str, Curves], path: Path) -> None:
     save_grid(figure, "step", "loss", path)
 
 
+def settings_of(args: argparse.Namespace) -> dict[str, str | float]:
+    """Returns what two runs must share to be compared."""
+    chosen = {name: getattr(args, name) for name in ("model", "lr", "steps", "seed")}
+    return {**chosen, "context": CONTEXT, "batch": BATCH, "held_out": HELD_OUT}
+
+
+def train_and_store(args: argparse.Namespace) -> None:
+    data = read_examples(args.model)
+    for method in args.train:
+        curves = train(method, args, data)
+        if dist.get_rank() == 0:
+            run = {"settings": settings_of(args), "ranks": dist.get_world_size(), "curves": curves}
+            args.out.mkdir(parents=True, exist_ok=True)
+            (args.out / f"{method}.json").write_text(json.dumps(run))
+    dist.destroy_process_group()
+
+
+def report(args: argparse.Namespace) -> None:
+    paths = {method: args.out / f"{method}.json" for method in TRAINERS}
+    runs = {method: json.loads(path.read_text()) for method, path in paths.items() if path.exists()}
+    for method, path in paths.items():
+        if method not in runs or runs[method]["settings"] != settings_of(args):
+            print(f"No report yet: {path} holds no run with these settings. Use --train {method}.")
+            return
+    if runs["dense"]["ranks"] != runs["scape"]["ranks"]:
+        raise SystemExit(f"The runs in {args.out} differ in their number of ranks.")
+    results = {method: run["curves"] for method, run in runs.items()}
+    plot(results, args.out / "finetune.svg")
+    print("| step | DDP + AdamW | scape | gap |")
+    for (step, dense), (_, sparse) in zip(*(r["eval_loss"] for r in results.values())):
+        print(f"| {step} | {dense:.3f} | {sparse:.3f} | {sparse / dense - 1:+.2%} |")
+
+
 def main() -> None:
     args = parse()
-    data = read_examples(args.model)
-    results = {method: train(method, args, data) for method in TRAINERS}
-    if dist.get_rank() == 0:
-        args.out.mkdir(parents=True, exist_ok=True)
-        (args.out / "losses.json").write_text(json.dumps(results))
-        plot(results, args.out / "finetune.svg")
-        print("| step | DDP + AdamW | scape | gap |")
-        for (step, dense), (_, sparse) in zip(*(r["eval_loss"] for r in results.values())):
-            print(f"| {step} | {dense:.3f} | {sparse:.3f} | {sparse / dense - 1:+.1%} |")
-    dist.destroy_process_group()
+    if args.train:
+        train_and_store(args)
+    if os.environ.get("RANK", "0") == "0":
+        report(args)
 
 
 if __name__ == "__main__":

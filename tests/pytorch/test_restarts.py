@@ -13,18 +13,15 @@ from reference import (
     gap,
     loss,
     mlp,
-    no_warning,
     one_warning,
     ours,
-    theirs,
     train,
 )
 from torch import nn
-from torch.optim import lr_scheduler
 
 RECIPE = {"damping": 8, "delay": 1, "overlap_backward": True}
 UNDAMPED = {"damping": 0, "ramp_steps": 0}
-on_host = pytest.mark.gloo_only("these warnings are the same on every device")
+on_host = pytest.mark.gloo_only("these results are the same on every device")
 pytestmark = pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
 
 
@@ -153,73 +150,3 @@ def twins():
 @pytest.mark.skipif(torch.__version__ < "2.6", reason="needs torch 2.6")
 def test_a_frozen_parameter_may_have_the_name_of_a_trained_one(ranks):
     ranks(2, twins)
-
-
-def follow(rates, resumes_at=None, **options):
-    model = mlp()
-    optimizer = ours(model, {**RECIPE, **options})
-    for step, rate in enumerate(rates):
-        if step == resumes_at:
-            state, optimizer = optimizer.state_dict(), ours(model, RECIPE)
-            optimizer.load_state_dict(state)
-        set_rate(optimizer, rate)
-        train(model, optimizer, [step])
-    optimizer.deliver()
-
-
-def rates_of(kind, *arguments, **more):
-    optimizer = theirs(nn.Linear(1, 1), lr=3e-3)
-    schedule = kind(optimizer, *arguments, **more)
-    for _ in range(300):
-        yield optimizer.param_groups[0]["lr"]
-        optimizer.step(), schedule.step()
-
-
-def rate_jumps():
-    def warm_up(steps):
-        return [1e-4] * 100 + [1e-4 + 2.9e-3 * (t + 1) / steps for t in range(steps)]
-
-    for steps in 1, 20:
-        with one_warning("risen quickly", "100 steps"):
-            follow(warm_up(steps), resumes_at=100)
-    with no_warning():
-        follow(warm_up(100))
-        follow(warm_up(1), delay=0)
-        follow(rates_of(lr_scheduler.CosineAnnealingWarmRestarts, 120))
-        follow(rates_of(lr_scheduler.CyclicLR, 1e-6, 3e-3, 120, cycle_momentum=False))
-        follow(rates_of(lr_scheduler.OneCycleLR, 3e-3, 301, pct_start=0.8, div_factor=1e3))
-
-
-def low_backbone():
-    def run(rate, **own):
-        model = mlp()
-        groups = [{"params": model[0].parameters(), "lr": rate, **own}]
-        optimizer = ours(model, RECIPE, [*groups, {"params": model[2].parameters()}])
-        train(model, optimizer, 34)
-        optimizer.deliver()
-
-    with one_warning("group 0 ('0.weight')", "1/100", '"damping": 0'):
-        run(1e-4)
-    with no_warning():
-        run(1e-3), run(1e-4, damping=0), run(1e-4, damping=8)
-
-
-def short_turns():
-    def run(turn, **options):
-        model = mlp()
-        optimizer = ours(model, RECIPE, **options)
-        for first in range(0, 4 * turn, turn):
-            model[0].requires_grad_(first // turn % 2 == 0)
-            train(model, optimizer, range(first, first + turn))
-        optimizer.deliver()
-
-    with one_warning("'0.weight' trains for only 10 steps", "density=1"):
-        run(10)
-    with no_warning():
-        run(1), run(10, density=1), run(40)
-
-
-@on_host
-@pytest.mark.parametrize("case", [rate_jumps, low_backbone, short_turns])
-def test_schedules_that_cost_loss_warn(ranks, case):
-    ranks(2, case)

@@ -608,11 +608,8 @@ class Training:
     def before_step(self, settings: Sequence[Settings]) -> None:
         """Call it with the hyperparameters that a step will use, unless it is a flush."""
         replica = self.replica
-        watch, sets, audit = replica.schedule, replica.parameter_sets, replica.audit
         self.norm_reads.before_step(replica)
-        watch.follow_rates(settings, sets, audit, replica.delays(), replica.wait_for_engines)
-        watch.check_low_rates(self.optimizer.param_groups, sets, audit)
-        watch.check_turns(settings, self.inventory.synced, audit)
+        replica.schedule.follow_rates(settings, replica.parameter_sets, replica.wait_for_engines)
 
     # Ending a step
 

@@ -13,6 +13,7 @@ from .settings import SOURCES
 FILE_CHARACTERS = 60_000
 SOURCE_CHARACTERS = 2_500_000
 CHUNK_CHARACTERS = 5_000
+MODULE_CHARACTERS = 8_000
 
 
 def installed(pattern: str, package: str, alternative: str = ", or use --corpus") -> Path:
@@ -69,6 +70,19 @@ class Corpus:
     @cached_property
     def pages_version(self) -> str:
         return digest(self.pages)
+
+    @cached_property
+    def modules(self) -> list[str]:
+        """The start of each module of Perl's standard library, with its whitespace collapsed."""
+        if self.folder:
+            return self.pages
+        files = sorted(installed("share/perl/5.*", "perl").glob("**/*.pm"))
+        texts = (path.read_text("utf-8", "ignore")[:MODULE_CHARACTERS] for path in files)
+        return [" ".join(text.split()) for text in texts]
+
+    @cached_property
+    def modules_version(self) -> str:
+        return digest(self.modules)
 
     @cached_property
     def gpt_folder(self) -> Path:

@@ -6,10 +6,14 @@ from __future__ import annotations
 import itertools
 import math
 from dataclasses import asdict, dataclass, replace
+from statistics import median
 from typing import Any
+
+from .real_models import REAL_MODELS
 
 SOURCES = 4  # kinds of data; with skew, a rank sees only one
 CURVE_STEPS = 400  # A run of this length keeps the training loss of each step, for a plot.
+EVALUATIONS = 5  # A run of a real model keeps this many validation losses.
 PYTHIA = "EleutherAI/pythia-14m"
 
 TWO_RANKS = {"ranks": 2, "weight_decay": 0.01}
@@ -27,6 +31,7 @@ WORKLOAD_DEFAULTS: dict[str, dict[str, Any]] = {
     "short_finetune": {**TWO_RANKS, "steps": 250},
     "lora": {**TWO_RANKS, "steps": 250},
     "recommender": {**TWO_RANKS, "steps": 2000, "batch": 512},
+    **{name: model.defaults for name, model in REAL_MODELS.items()},
 }
 WITH_SOURCES = ("llama", "finetune", "regression")
 SMALL_LANGUAGE = ("experts", "short_finetune", "lora")
@@ -181,6 +186,12 @@ class Run:
         return max(int(self.ramp * self.steps), self.ramp_length)
 
     @property
+    def evaluation_steps(self) -> list[int]:
+        """The numbers of steps after which the run adds a point to its validation curve."""
+        points = range(1, EVALUATIONS + 1) if self.workload in REAL_MODELS else ()
+        return sorted({math.ceil(self.steps * point / EVALUATIONS) for point in points})
+
+    @property
     def rank_shares(self) -> list[int]:
         """Each rank's share of the batch, from a text such as 13:1:1:1. Empty means equal ones."""
         return [int(share) for share in self.shares.split(":") if self.shares]
@@ -219,8 +230,10 @@ class Run:
         ranks = WORKLOAD_DEFAULTS[self.workload].get("ranks", Run.ranks)
         return replace(self, ranks=ranks, skew=0) if self.needs_only_mean_gradient else self
 
-    def rates(self) -> tuple[float, float, float]:
+    def rates(self) -> tuple[float, ...]:
         """The learning rates of the dense baselines. The middle one is the default."""
+        if self.workload in REAL_MODELS:
+            return (self.lr,)
         if best := BEST_RATES.get(self.workload):
             return best / 2, best, 2 * best
         if self.workload == "llama" and self.batch >= 64:
@@ -318,7 +331,7 @@ def make_run(**given: Any) -> Run:
         raise ValueError(f"batch={run.batch} is not a multiple of the {SOURCES} data sources")
     if run.skew and run.ranks % SOURCES:
         raise ValueError(f"skew needs a multiple of {SOURCES} ranks")
-    return replace(run, lr=given.get("lr", run.rates()[1])).canonical()
+    return replace(run, lr=given.get("lr", median(run.rates()))).canonical()
 
 
 def parse_value(key: str, text: str) -> Any:

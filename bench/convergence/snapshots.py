@@ -6,7 +6,7 @@ from __future__ import annotations
 import json
 import shutil
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Protocol
 
@@ -21,11 +21,12 @@ class Resumable(Protocol):
 
 @dataclass(frozen=True)
 class Done:
-    """Sums over the steps so far."""
+    """Sums over the steps so far, and their validation curve."""
 
     steps: int = 0
     traffic: float = 0.0
     seconds: float = 0.0
+    validation: list[float] = field(default_factory=list)
 
 
 class Snapshots:

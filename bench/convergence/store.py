@@ -12,6 +12,7 @@ from pathlib import Path
 from .corpus import Corpus, model_version
 from .files import ROOT, digest, read_tree, replacing
 from .native import Library
+from .real_models import REAL_MODELS
 from .settings import SMALL_LANGUAGE, Run
 
 # Increase this with any change to a workload, a peer or a training loop that alters results.
@@ -25,6 +26,8 @@ class Result:
     traffic: float  # bytes of the whole run, as a fraction of dense training's
     step_ms: float  # CPU time
     curve: list[float] = field(default_factory=list)  # each step's training loss: see CURVE_STEPS
+    # These are the losses at the run's evaluation_steps, on a part of the validation data.
+    validation: list[float] = field(default_factory=list)
 
 
 def dense_bytes(parameters: int, ranks: int) -> float:
@@ -53,6 +56,8 @@ class Store:
             key.update(corpus=self.corpus.pages_version)
         elif run.workload in ("llama", "finetune"):
             key.update(corpus=self.corpus.version, model=self.model_version(run.model))
+        elif real := REAL_MODELS.get(run.workload):
+            key.update(corpus=getattr(self.corpus, f"{real.text}_version"), model=real.name)
         if run.method == "scape":
             key.update(headers=self.library.version, program=self.library.sources[run.target])
         return key

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from .real_models import REAL_MODELS
 from .settings import BEST_RATES, CURVE_STEPS, Run, parse_grid, parse_runs
 
 BEST_BATCH = "batch=64 steps=1000"
@@ -158,8 +159,13 @@ SHORT_MODELS = (
     SMALL,
 )
 SHORT_SEEDS = "5,6"  # No setting was chosen on these.
+REAL = {name: Model(f"workload={name}", real.rate, "1") for name, real in REAL_MODELS.items()}
 
 SUITES = {
+    "real_models": [
+        *(line for model in REAL.values() for factor in (1, 4) for line in at_rate(factor, model)),
+        *at_rate(1, *map(REAL["pythia_14m"].changed, ("steps=1000", "weights=bfloat16"))),
+    ],
     "short_runs": [
         line
         for steps in (60, 150, CURVE_STEPS)

@@ -21,6 +21,8 @@ from .native import Library
 from .peers import PEERS
 from .prototype import prototype
 from .ranks import Scape
+from .real_language import OBJECTIVES
+from .real_models import REAL_MODELS
 from .recommender import Recommender
 from .regression import LinearRegression, Regression
 from .settings import CURVE_STEPS, Run
@@ -44,6 +46,8 @@ def tune_process() -> None:
 
 
 def float32_workload(run: Run, corpus: Corpus, library: Library) -> Workload:
+    if real := REAL_MODELS.get(run.workload):
+        return OBJECTIVES[real.objective](real, corpus, library.cache)
     if run.workload == "regression":
         return Regression()
     if run.workload == "linear_regression":
@@ -84,7 +88,7 @@ def make_method(run: Run, workload: Workload, library: Library) -> Method:
 
 
 def model_weights(run: Run, method: Method) -> Tensor:
-    """Rounds master weights to the run's format. The model always computes in float32."""
+    """Rounds master weights to the run's format. The model always gets them as float32."""
     return method.weights.to(getattr(torch, run.weights)).float()
 
 
@@ -133,7 +137,11 @@ def fit(
         loss = backward(run, workload, method, batches)
         losses.append(loss)
         traffic = method.step(step)
-        done = Done(step + 1, done.traffic + traffic, done.seconds + time.process_time() - start)
+        seconds = done.seconds + time.process_time() - start
+        done = Done(step + 1, done.traffic + traffic, seconds, done.validation)
+        if done.steps in run.evaluation_steps:
+            weights = model_weights(run, method)[0]
+            done.validation.append(workload.validation_loss(weights, workload.curve_batches))
         if snapshots:
             snapshots.save_if_due(method, done)
         progress(f"{step + 1}/{run.steps}  loss {loss:.3f}")
@@ -144,6 +152,7 @@ def fit(
         step_ms=1000 * done.seconds / run.steps,
         # A run that has resumed from a snapshot lacks its earlier losses.
         curve=losses if len(losses) == run.steps == CURVE_STEPS else [],
+        validation=done.validation,
     )
 
 

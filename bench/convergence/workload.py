@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from itertools import islice
 
 import torch
 from torch import Tensor
@@ -31,6 +32,7 @@ class Workload(ABC):
     """Weights and gradients are flat vectors of the parameters that are not frozen."""
 
     validation_batches, validation_rows = 48, 32
+    curve_batches: int | None = None  # A validation curve takes only this many batches.
 
     def __init__(self, module: torch.nn.Module) -> None:
         self.module = module.eval()  # no dropout
@@ -75,13 +77,14 @@ class Workload(ABC):
         for _ in range(self.validation_batches):
             yield self.sample(self.validation_rows, generator, held_out=True)
 
-    def validation_loss(self, weights: Tensor) -> float:
-        """The loss on held-out batches, which are the same for every run."""
+    def validation_loss(self, weights: Tensor, batches: int | None = None) -> float:
+        """The loss on all or the first held-out batches, which are the same for every run."""
         torch.nn.utils.vector_to_parameters(weights, self.parameters)
         generator = torch.Generator().manual_seed(0)
         was_training = self.module.training
         self.module.eval()
         with torch.no_grad():
-            losses = [float(self.loss(batch)) for batch in self.validation_data(generator)]
+            data = islice(self.validation_data(generator), batches)
+            losses = [float(self.loss(batch)) for batch in data]
         self.module.train(was_training)
         return sum(losses) / len(losses)

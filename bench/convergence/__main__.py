@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 from .command import add_common_options, positive, run_command, store_of
+from .gap_table import gap_tables
 from .scheduler import run_all
 from .settings import Run
 from .store import Store
@@ -37,7 +38,7 @@ def parse_arguments() -> argparse.Namespace:
 def report(runs: list[Run], store: Store, out: Path) -> None:
     results = {run: result for run in runs if (result := store.load(run))}
     sections = sections_of(results)
-    text = markdown(sections)
+    text = markdown(sections) + gap_tables(sections)
     text += f"{len(results)} of {len(runs)} runs are finished. Headers: {store.library.version}.\n"
     print(text, end="")
     out.mkdir(parents=True, exist_ok=True)

@@ -7,7 +7,13 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 # These are the defaults of Hugging Face's Trainer.
-FINE_TUNING = {"steps": 200, "beta2": 0.999, "weight_decay": 0.0, "warmup": 0.0, "schedule": "linear"}
+FINE_TUNING = {
+    "steps": 200,
+    "beta2": 0.999,
+    "weight_decay": 0.0,
+    "warmup": 0.0,
+    "schedule": "linear",
+}
 PRETRAINING = {"steps": 800, "weight_decay": 0.01}
 
 

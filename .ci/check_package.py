@@ -27,7 +27,7 @@ from typing import Literal, NamedTuple
 LAYERS = (
     *("_version", "_cpu_check", "_core", "_torch", "_comm", "_model", "_engine", "_step", "_state"),
     *("_regroup", "_optimizer", "optimizer", "amp", "checkpoint", "_check", "check", "_host"),
-    *("integrations", "_compat", ""),
+    *("_compare", "integrations", "_compat", ""),
 )
 # Integrations that may import another.
 BUILT_ON = (("trainer", "accelerate"), ("torchtitan", "torchft"))
@@ -69,6 +69,9 @@ MAY_LOAD = {
     "scape._state.stored": ["pickle.Unpickler"],  # with a list of the classes that it accepts
     "scape.integrations._shared.untrained_models": [WEIGHTS_ONLY],
     "scape.integrations.trainer": [WEIGHTS_ONLY],
+    # The caller's functions go to its own child processes, through a folder that only it can open.
+    "scape._compare.processes": ["cloudpickle", "cloudpickle.dumps"],
+    "scape._compare.rank": ["pickle.loads"],
     # A released script's own objects, with a warning.
     "scape._compat.state_transfer": ["pickle.loads"],
     "scape.integrations.torchft._copies": [WEIGHTS_ONLY, "torch.load"],

@@ -38,7 +38,7 @@ pytorch_gpu         $p/@(_comm|_engine|_step)/ $d/embedding examples/pytorch/cpp
 pytorch_nvidia      $p/@(_comm/|_torch/c10d|_step/replica|_optimizer/regrouper)
 frameworks          $i/!(megatron*|torchft*|torchtitan*)$ examples/pytorch/@(paci|finetune) \
                     $p/@(_state/|_torch/|_compat/|amp|checkpoint|optimizer) $h/optim/rotated_adam \
-                    $p/_optimizer/@(checkpointer|step_hooks|training)
+                    $p/_optimizer/@(checkpointer|step_hooks|training) $p/_compare/
 megatron            $i/@(megatron|_shared) $p/@(_state|_model)/ examples/pytorch/megatron bench/paper/
 torchtitan          $i/@(torchtitan|torchft|_shared) $p/@(_state|_model)/
 torchft             $i/torchft $p/@(_regroup|_comm)/ $p/_optimizer/@(regrouper|candidacy|joint_failure) \

@@ -14,21 +14,22 @@ import json
 import os
 import random
 from pathlib import Path
+from typing import Any
 
+import scape
 import torch
 import torch.distributed as dist
 import transformers
 from scape.integrations.trainer import Trainer
 
 from .convergence.corpus import Corpus
-from .convergence.plot import STYLES
-from .convergence.rate_plot import panel_grid, save_grid
+from .convergence.plot import save
 
 CONTEXT, BATCH, HELD_OUT, EVALUATE_EVERY = 64, 4, 64, 20
 TRAINERS = {"dense": transformers.Trainer, "scape": Trainer}
 Examples = list[dict[str, list[int]]]
-Curves = dict[str, list[tuple[int, float]]]  # Each of Trainer's keys has its steps and values.
-KEYS = {"eval_loss": "validation", "loss": "training"}
+Log = dict[str, list[tuple[int, float]]]  # Each of Trainer's keys has its steps and values.
+KEYS = "loss", "eval_loss"
 
 
 def parse() -> argparse.Namespace:
@@ -67,7 +68,7 @@ def read_examples(model: str) -> tuple[Examples, Examples]:
     return training, random.Random(0).sample(cut(pages[::10]), HELD_OUT)
 
 
-def train(method: str, args: argparse.Namespace, data: tuple[Examples, Examples]) -> Curves:
+def train(method: str, args: argparse.Namespace, data: tuple[Examples, Examples]) -> Log:
     """Leaves AdamW's settings, the schedule and the clipping at Trainer's defaults."""
     settings = transformers.TrainingArguments(
         str(args.out),
@@ -93,17 +94,9 @@ def train(method: str, args: argparse.Namespace, data: tuple[Examples, Examples]
     return {key: [(row["step"], row[key]) for row in log if key in row] for key in KEYS}
 
 
-def plot(results: dict[str, Curves], path: Path) -> None:
-    figure, cells = panel_grid(len(KEYS), len(KEYS), aspect=1.6)
-    for axes, (key, title) in zip(cells, KEYS.items()):
-        for method, curves in results.items():
-            name, marker, color = STYLES[method]
-            label = "DDP + AdamW" if method == "dense" else name
-            axes.plot(*zip(*curves[key]), marker=marker, markersize=3, color=color, label=label)
-        axes.set_title(title, fontsize="medium")
-        axes.grid(color="#e2e8f0")
-        axes.spines[["top", "right"]].set_visible(False)
-    save_grid(figure, "step", "loss", path)
+def curves_of(runs: dict[str, Any], key: str) -> scape.Curves:
+    dense, sparse = (dict(runs[method]["curves"][key]) for method in TRAINERS)
+    return scape.Curves([*dense], [[*dense.values()]], [[*sparse.values()]])
 
 
 def settings_of(args: argparse.Namespace) -> dict[str, str | float]:
@@ -132,11 +125,9 @@ def report(args: argparse.Namespace) -> None:
             return
     if runs["dense"]["ranks"] != runs["scape"]["ranks"]:
         raise SystemExit(f"The runs in {args.out} differ in their number of ranks.")
-    results = {method: run["curves"] for method, run in runs.items()}
-    plot(results, args.out / "finetune.svg")
-    print("| step | DDP + AdamW | scape | gap |")
-    for (step, dense), (_, sparse) in zip(*(r["eval_loss"] for r in results.values())):
-        print(f"| {step} | {dense:.3f} | {sparse:.3f} | {sparse / dense - 1:+.2%} |")
+    comparison = scape.Comparison(*(curves_of(runs, key) for key in KEYS))
+    print(comparison)
+    save(comparison.plot(), args.out / "finetune.svg")
 
 
 def main() -> None:

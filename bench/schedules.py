@@ -1,51 +1,50 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Measures three schedules on which the recipe differs from AdamW, with a small Transformer:
+"""Compares scape with AdamW on three abrupt schedules, with a small Transformer:
 
-    torchrun --nproc_per_node=2 -m bench.schedules [--seeds 3]
+    python -m bench.schedules [--seeds 3] [--only rate_jump]
 
-It prints validation losses, as means over the seeds. docs/results/convergence.md has the results.
+It prints the final validation losses. docs/results/convergence.md has the results.
 """
 
 from __future__ import annotations
 
 import argparse
 import copy
-import warnings
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import scape
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.nn import functional
+from torch.optim.lr_scheduler import LambdaLR
 
-TOKENS, WIDTH, LENGTH, BATCH, LAYERS = 40, 64, 12, 32, 2
-Options = dict[str, Any] | None  # scape's options, or None for AdamW
-Row = tuple[str, list[float]]
+TOKENS, WIDTH, LENGTH, BATCH, LAYERS = 40, 64, 12, 16, 2
+RANKS, RATE, BETAS = 2, 3e-3, (0.9, 0.95)
+Cases = Iterator[tuple[str, dict[str, Any]]]  # Each has a title, and arguments of scape.compare.
 
 
 class Language:
     """Random text in which a token depends on the last and the third last one."""
 
     def __init__(self, seed: int) -> None:
-        self._random = torch.Generator().manual_seed(seed)
-        near, far = 2 * torch.randn(2, TOKENS, TOKENS, generator=self._random)
-        text = torch.randint(TOKENS, (20_000, LENGTH + 1), generator=self._random)
+        random = torch.Generator().manual_seed(seed)
+        near, far = 2 * torch.randn(2, TOKENS, TOKENS, generator=random)
+        text = torch.randint(TOKENS, (20_000, LENGTH + 1), generator=random)
         for t in range(3, LENGTH + 1):
             odds = (near[text[:, t - 1]] + far[text[:, t - 3]]).softmax(1)
-            text[:, t] = odds.multinomial(1, generator=self._random)[:, 0]
+            text[:, t] = odds.multinomial(1, generator=random)[:, 0]
         self.validation, self._training = text[:1000], text[1000:]
 
-    def batch(self, step: int) -> torch.Tensor:
-        rows = torch.randint(19_000, (BATCH,), generator=self._random.manual_seed(step))
-        return self._training[rows]
+    def batches(self) -> Iterator[torch.Tensor]:
+        while True:
+            yield self._training[torch.randint(len(self._training), (BATCH,))]
 
 
 class Model(nn.Module):  # type: ignore[misc]
-    def __init__(self, seed: int) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        torch.manual_seed(seed)
         self.tokens, self.positions = nn.Embedding(TOKENS, WIDTH), nn.Embedding(LENGTH, WIDTH)
         self.layers = nn.ModuleList(
             nn.TransformerEncoderLayer(WIDTH, 4, 2 * WIDTH, 0, batch_first=True, norm_first=True)
@@ -55,118 +54,96 @@ class Model(nn.Module):  # type: ignore[misc]
         for matrix in (p for p in self.parameters() if p.dim() > 1):
             nn.init.normal_(matrix, std=0.02)
 
-    def loss(self, text: torch.Tensor) -> torch.Tensor:
+    def loss(self, text: torch.Tensor, head: nn.Module | None = None) -> torch.Tensor:
         hidden = self.tokens(text[:, :-1]) + self.positions.weight
         for layer in self.layers:
             hidden = layer(hidden, nn.Transformer.generate_square_subsequent_mask(LENGTH))
-        logits = self.head(functional.layer_norm(hidden, (WIDTH,)))
+        logits = (head or self.head)(functional.layer_norm(hidden, (WIDTH,)))
         return functional.cross_entropy(logits[:, 2:].flatten(0, 1), text[:, 3:].flatten())
 
-    @torch.no_grad()  # type: ignore[untyped-decorator]
-    def validate(self, language: Language) -> float:
-        return float(self.loss(language.validation))
+
+def adamw(model: Model) -> torch.optim.AdamW:
+    return torch.optim.AdamW(model.parameters(), RATE, BETAS)
 
 
-def train(
-    model: Model,
-    language: Language,
-    options: Options,
-    rates: Iterable[float],
-    groups: list[dict[str, Any]] | None = None,
-    before_step: Callable[[int, torch.optim.Optimizer], None] = lambda *_: None,
-) -> Model:
-    """`rates` are factors of the groups' rates, which default to 1. AdamW takes the whole batch on
-    each rank, which is what DDP computes."""
-    groups = groups or [{"params": model.parameters()}]
-    if options is None:
-        optimizer = torch.optim.AdamW(groups, 1.0, (0.9, 0.95))
-    else:
-        recipe = {"recipe": "recommended", "max_grad_norm": 1.0, **options}
-        optimizer = scape.SparseAdamW(groups, 1.0, model=model, **recipe)
-    bases = [group["lr"] for group in optimizer.param_groups]
-    for step, rate in enumerate(rates):
-        for group, base in zip(optimizer.param_groups, bases):
-            group["lr"] = base * rate
-        before_step(step, optimizer)
-        batch = language.batch(step)
-        if options is None:
-            model.loss(batch).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        else:
-            model.loss(batch.chunk(dist.get_world_size())[dist.get_rank()]).backward()
+def scheduled(factor: Callable[[int], float], steps: int) -> dict[str, Any]:
+    """`factor` gives each step's rate as a multiple of RATE."""
+    return {"schedule": partial(LambdaLR, lr_lambda=factor), "steps": steps}
+
+
+def rate_jump() -> Cases:
+    def factor(step: int) -> float:
+        return 0.1 if step < 150 else 3 * (350 - step) / 200
+
+    yield "the rate rises thirtyfold after 150 steps", scheduled(factor, 350)
+
+
+def layers_in_turns() -> Cases:
+    def switch(turn: int, step: int, model: Model, optimizer: torch.optim.Optimizer) -> None:
+        for i, layer in enumerate(model.layers) if step and step % turn == 0 else ():
+            for p in layer.requires_grad_(i == step // turn % LAYERS).parameters():
+                optimizer.state.pop(p, None)
+
+    for turn in 10, 50:
+        case = {**scheduled(lambda step: 1 - step / 300, 300), "before_step": partial(switch, turn)}
+        yield f"one layer trains at a time, in turns of {turn} steps", case
+
+
+def pretrained(language: Language, steps: int = 300) -> Model:
+    torch.manual_seed(0)
+    model, batches = Model(), language.batches()
+    optimizer = adamw(model)
+    for step in range(steps):
+        optimizer.param_groups[0]["lr"] = RATE * (1 - step / steps)
+        model.loss(torch.cat([next(batches) for _ in range(RANKS)])).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
-    if options is not None:
-        optimizer.deliver()
     return model
 
 
-def decay(rate: float, steps: int) -> list[float]:
-    return [rate * (1 - step / steps) for step in range(steps)]
+def low_backbone() -> Cases:
+    """Fine-tunes on a new language. The original one is evaluated with the original head."""
+    old, new = Language(0), Language(1000)
+    start = pretrained(old)
+    old_head = copy.deepcopy(start.head)
 
-
-def rate_jump(seed: int) -> Iterator[Row]:
-    low, high, language = 3e-4, 9e-3, Language(seed)
-    for warm_up in 0, 20, 100:
-        rise = [low + (high - low) * step / warm_up for step in range(warm_up)]
-        rates = [low] * 150 + rise + decay(high, 200 - warm_up)
-        ways: tuple[Options, ...] = None, {}
-        models = (train(Model(seed), language, options, rates) for options in ways)
-        yield f"a warm-up of {warm_up} steps: AdamW, scape", [m.validate(language) for m in models]
-
-
-def short_turns(seed: int) -> Iterator[Row]:
-    language = Language(seed)
-
-    def run(options: Options, turn: int) -> float:
-        model = Model(seed)
-
-        def switch(step: int, optimizer: torch.optim.Optimizer) -> None:
-            for i, layer in enumerate(model.layers) if step and step % turn == 0 else ():
-                for p in layer.requires_grad_(i == step // turn % LAYERS).parameters():
-                    optimizer.state.pop(p, None)
-
-        train(model, language, options, decay(3e-3, 300), None, switch)
-        return float(model.validate(language))
-
-    ways: tuple[Options, ...] = None, {}, {"density": 1}
-    for turn in 10, 50:
-        yield f"turns of {turn} steps: AdamW, scape, density 1", [run(way, turn) for way in ways]
-
-
-def low_backbone(seed: int) -> Iterator[Row]:
-    old, new = Language(seed), Language(seed + 1000)
-    start = train(Model(seed), old, None, decay(3e-3, 300))
-
-    def run(options: Options, rate: float, **own: int) -> list[float]:
-        model = copy.deepcopy(start)
+    def two_rates(model: Model) -> torch.optim.AdamW:
         backbone = [p for name, p in model.named_parameters() if not name.startswith("head")]
-        groups: list[dict[str, Any]] = [{"params": backbone, "lr": rate, **own}]
-        groups.append({"params": model.head.parameters(), "lr": 3e-3})
-        on_new = train(model, new, options, [1.0] * 200, groups).validate(new)
-        model.head = start.head
-        return [on_new, model.validate(old)]
+        groups = [{"params": backbone, "lr": 2e-5}, {"params": model.head.parameters()}]
+        return torch.optim.AdamW(groups, RATE, BETAS)
 
-    for rate in 2e-5, 4e-5, 8e-5:
-        yield f"AdamW at {rate}: new, old data", run(None, rate)
-    yield "scape at 2e-05: new, old data", run({}, 2e-5)
-    yield "scape at 2e-05 with damping 0: new, old data", run({}, 2e-5, damping=0)
+    def old_loss(model: Model, text: torch.Tensor) -> torch.Tensor:
+        return model.loss(text, None if model.training else old_head)
+
+    case = {"model": lambda: start, "batches": new.batches, "optimizer": two_rates, "steps": 200}
+    yield "the backbone trains at 2e-5: the new text", {**case, "validation": [new.validation]}
+    yield "the same: the original text", {**case, "validation": [old.validation], "loss": old_loss}
+
+
+SCHEDULES = {cases.__name__: cases for cases in (rate_jump, layers_in_turns, low_backbone)}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--seeds", type=int, default=3)
-    seeds = range(parser.parse_args().seeds)
-    warnings.filterwarnings("ignore", "scape: ")
-    dist.init_process_group("gloo")
-    for measure in rate_jump, short_turns, low_backbone:
-        for rows in zip(*map(measure, seeds)):
-            means = torch.tensor([losses for _, losses in rows]).mean(0)
-            if dist.get_rank() == 0:
-                print(
-                    f"{measure.__name__}, {rows[0][0]}:", *(f"{x:.3f}" for x in means), flush=True
-                )
-    dist.destroy_process_group()
+    parser.add_argument("--only", nargs="+", choices=SCHEDULES, default=list(SCHEDULES))
+    args, language = parser.parse_args(), Language(0)
+    common: dict[str, Any] = {
+        "model": Model,
+        "batches": language.batches,
+        "loss": Model.loss,
+        "optimizer": adamw,
+        "validation": [language.validation],
+        "max_grad_norm": 1.0,
+        "evaluations": 1,
+    }
+    for name in args.only:
+        for title, case in SCHEDULES[name]():
+            comparison = scape.compare(**(common | case), seeds=args.seeds, ranks=RANKS)
+            print(f"{title}\n{comparison}\n", flush=True)
 
 
 if __name__ == "__main__":

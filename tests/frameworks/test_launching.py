@@ -16,7 +16,7 @@ from manual_blocks import ROOT, manual_blocks
 pytestmark = pytest.mark.slow  # every torchrun and every worker imports torch
 
 COMMANDS = [b.code for p in ("guide.md", "pytorch/launching.md") for b in manual_blocks(p, "sh")]
-SCRIPT, PER_SITE = (block.code for block in manual_blocks("guide.md", "python"))
+COMPARISON, SCRIPT, PER_SITE = (block.code for block in manual_blocks("guide.md", "python"))
 STAND_INS = {
     "scontrol": '[ "$*" = "show hostnames $SLURM_JOB_NODELIST" ] && printf "localhost\\nother\\n"',
     "srun": """
@@ -74,6 +74,15 @@ def losses_in(output):
 
 def same_weights(first, second):
     return all(map(torch.equal, torch.load(first).values(), torch.load(second).values()))
+
+
+def test_the_guides_comparison_prints_and_draws(start, tmp_path):
+    (tmp_path / "my_compare.py").write_text(COMPARISON)
+    header, _, *rows = output_of(start(f'"{sys.executable}" my_compare.py')).splitlines()
+    assert "validation loss" in header and len(rows) == 11 and rows[-1].count(" to ") == 3
+    step, adamw, sparse = (float(cell.split()[0]) for cell in rows[-1].split("|")[1:4])
+    assert step == 400 and adamw < 0.01 and sparse < 0.01
+    assert (tmp_path / "losses.png").stat().st_size > 0
 
 
 def test_the_guides_script_trains_and_resumes_bitwise(start, tmp_path):

@@ -8,16 +8,29 @@
     ...  # the training loop
     opt.deliver()
 
+`compare` trains your model with both optimizers on one machine.
+
 See docs/guide.md in the repository.
 """
 
 from . import _compat, _cpu_check  # noqa: F401 (the check must precede _core)
 from ._comm.communicator import PeerError
+from ._compare.compare import compare
+from ._compare.comparison import Comparison, Curves
 from ._version import __version__ as __version__
 from .amp import GradScaler
 from .checkpoint import LoadPlanner
 from .optimizer import SparseAdamS, SparseAdamW
 
-__all__ = ["GradScaler", "LoadPlanner", "PeerError", "SparseAdamS", "SparseAdamW"]
+__all__ = [
+    "Comparison",
+    "Curves",
+    "GradScaler",
+    "LoadPlanner",
+    "PeerError",
+    "SparseAdamS",
+    "SparseAdamW",
+    "compare",
+]
 
 __getattr__ = _compat.aliases_of(__name__)

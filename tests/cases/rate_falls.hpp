@@ -14,14 +14,6 @@
 
 namespace scape::testing::damping {
 
-template <class Trainer>
-void steps_at(Trainer& r, int count, float lr) {
-  for (int t = 0; t < count; ++t) {
-    auto const step = static_cast<int>(r.opt.calls());
-    step_with(r, sharp_gradient(r.opt.parameters(), r.opt.rank(), step), {.lr = lr});
-  }
-}
-
 TEST_CASE_TEMPLATE("restored weights get no leftovers of a much higher rate, also after a resume",
                    Backend, COMMUNICATORS) {
   in_each_mode<Backend>([](auto& ranks, int, auto o) {

@@ -5,5 +5,6 @@
 #include "cases/damping.hpp"
 #include "cases/micro_batches.hpp"
 #include "cases/rate_falls.hpp"
+#include "cases/rate_jumps.hpp"
 #include "cases/shares.hpp"
 #include "cases/warm_up.hpp"

@@ -10,6 +10,7 @@
 #include "cases/message_memory.hpp"
 #include "cases/micro_batches.hpp"
 #include "cases/rate_falls.hpp"
+#include "cases/rate_jumps.hpp"
 #include "cases/shares.hpp"
 #include "cases/warm_up.hpp"
 #include "support/raises.hpp"

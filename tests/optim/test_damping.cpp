@@ -16,6 +16,7 @@
 #include "cases/damped_passes.hpp"
 #include "cases/damping.hpp"
 #include "cases/rate_falls.hpp"
+#include "cases/rate_jumps.hpp"
 #include "cases/shares.hpp"
 #include "support/allocation_counter.hpp"
 #include "support/raises.hpp"

@@ -233,5 +233,13 @@ template <class Trainer>
 void step_with(Trainer& r, std::vector<float> const& gradient) {
   step_with(r, gradient, delays::arguments_at(r.opt.calls()));
 }
+//! Takes `count` steps with sharp_gradient() at the rate `lr`.
+template <class Trainer>
+void steps_at(Trainer& r, int count, float lr) {
+  for (int t = 0; t < count; ++t) {
+    auto const step = static_cast<int>(r.opt.calls());
+    step_with(r, sharp_gradient(r.opt.parameters(), r.opt.rank(), step), {.lr = lr});
+  }
+}
 
 }  // namespace scape::testing::damping

@@ -12,6 +12,7 @@
 #include "channels.hpp"
 #include "division.hpp"
 #include "optimizer.hpp"
+#include "rates.hpp"
 #include "reshard.hpp"
 
 namespace nb = nanobind;
@@ -312,12 +313,12 @@ NB_MODULE(_core, m) {
   bind_regrouping(m);
   bind_channels(m);
   bind_division(m);
+  bind_rates(m);
 #if SCAPE_CUDA
   m.def("flag_nonfinite", &flag_nonfinite);
   m.def("relax_capture_mode", &relax_capture_mode);
 #endif
   m.def("warm_up_allowance", &scape::detail::warm_up_allowance, "parameters"_a);
-  m.def("factor_after_fall", &scape::detail::factor_after_fall, "last"_a, "now"_a);
   m.def("recipes", &recipes);
   m.def("pinned_bytes", pinned_bytes, "size"_a);
   m.def("device_problem", []() -> std::string {

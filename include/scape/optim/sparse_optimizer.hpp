@@ -111,7 +111,8 @@ class sparse_optimizer {
   //!
   //! With options.delay it applies the changes of the step before, and returns that one's report,
   //! whose `step` is -1 if there was none. It also throws that step's peer_error. Weights, gradient
-  //! and scratch memory are free when it returns (on CUDA, in the order of ctx.stream).
+  //! and scratch memory are free when it returns (on CUDA, in the order of ctx.stream). With
+  //! damping, the 64 steps after a jump of a rate end with deliver(): see docs/delay.md.
   template <class Weights, class Gradient>
   step_report const& step(context_type const& ctx, Weights&& weights, Gradient const& gradient,
                           step_arguments const& arguments) {

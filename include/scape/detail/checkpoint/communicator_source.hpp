@@ -70,7 +70,7 @@ class communicator_source {
   [[nodiscard]] std::int64_t received_bytes() const noexcept { return received_bytes_; }
 
  private:
-  static constexpr std::size_t most_sections = 9;
+  static constexpr std::size_t most_sections = 10;
   template <class T>
   using by_section = std::array<T, most_sections>;  // one entry per section of a state
 

@@ -71,6 +71,7 @@ inline constexpr std::string_view master_section = "master weights";
 inline constexpr std::string_view residual_section = "residual", mean_section = "mean residual";
 inline constexpr std::string_view masks_section = "masks", second_moment_section = "second moment";
 inline constexpr std::string_view damping_section = "damping", rates_section = "learning rates";
+inline constexpr std::string_view history_section = "rate history";
 
 //! How a section of the optimizer state is distributed over the ranks.
 enum class spread : std::uint8_t {
@@ -203,7 +204,7 @@ void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
   to.value(version + offset);
   write_header(to, version, header);
   auto const says_something = [](checkpoint_section const& section) {
-    return section.name != rates_section ||
+    return (section.name != rates_section && section.name != history_section) ||
            std::ranges::any_of(section.bytes, [](std::byte b) { return b != std::byte{}; });
   };
   to.value(std::int64_t{std::ranges::count_if(sections, says_something)});

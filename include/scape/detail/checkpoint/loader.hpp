@@ -46,13 +46,14 @@ namespace scape::detail {
 struct stored_array {
   int source = 0;
   //! The index of the optimizer's section that receives the array. For a stored_flight it is the
-  //! number of sections, for damping one more, and for the learning rates two more.
+  //! number of sections, for damping one more, for the learning rates two more, and for their
+  //! history three more.
   std::size_t section = 0;
   route how = route::sharded;
   bool masks = false;       //!< the array holds masks, which are read whole or not at all
   std::size_t element = 0;  //!< bytes per element
   std::int64_t length = 0;
-  bool bases = false;  //!< the array holds the damping state or the rates, and is read whole
+  bool bases = false;  //!< the array holds the damping state, rates or history, and is read whole
 };
 
 //! `bytes` holds an array's elements from index `first` on. For each run that overlaps them, calls
@@ -131,6 +132,8 @@ class basic_checkpoint_loader {
 
   //! Makes rates() return the saved learning rates: see last_rates.
   void read_rates() noexcept { reads_rates_ = true; }
+  //! Makes history() return the saved history of the rates: see rate_jumps.
+  void read_history() noexcept { reads_history_ = true; }
 
   //! Validates and records the header of old rank `source`, one of `sources` ranks, which held
   //! `part` of the model. It may be called more than once for the same rank.
@@ -168,7 +171,7 @@ class basic_checkpoint_loader {
   //! the same node part as `source`.
   [[nodiscard]] bool needs(int source) const {
     auto const takes = [&](route how) { return plan().count(how, source, rank()) > 0; };
-    if (takes_bases(source, rank())) return true;
+    if (takes_bases(source, rank()) || takes_history(source, rank())) return true;
     if (has_mean()) return takes(route::gathered);
     if (interrupted_) return takes(route::gathered) || takes(route::summed);
     return takes(route::sharded) || takes(route::summed) || takes(route::replicated);
@@ -181,6 +184,20 @@ class basic_checkpoint_loader {
     auto const gives = [&](int to) { return plan().count(route::replicated, source, to) > 0; };
     return (reads_damping() || reads_rates_) &&
            (gives(target) || (interrupted_ && gives(target % plan().to().ranks_per_node())));
+  }
+  //! Whether new rank `target` reads the rates' history of old rank `source`. After a failed step
+  //! the old ranks' histories may differ, so all new ranks read that of the first survivor.
+  [[nodiscard]] bool takes_history(int source, int target) const {
+    if (!reads_history_) return false;
+    if (!interrupted_) return takes_bases(source, target);
+    int first = 0;
+    while (plan().is_lost(first)) ++first;
+    return source == first;
+  }
+  //! Whether new rank `target` reads an array that has `bases` set.
+  [[nodiscard]] bool takes_whole(stored_array const& array, int target) const {
+    return array.section == sections_.size() + 3 ? takes_history(array.source, target)
+                                                 : takes_bases(array.source, target);
   }
 
   //! Checks that the section `name` of old rank `source` has the right `size` in bytes, and returns
@@ -200,7 +217,7 @@ class basic_checkpoint_loader {
   [[nodiscard]] std::vector<reshard_run> runs(stored_array const& array) const {
     std::vector<reshard_run> result;
     if (array.bases) {
-      if (takes_bases(array.source, rank())) result = {{array.source, rank(), 0, 0, array.length}};
+      if (takes_whole(array, rank())) result = {{array.source, rank(), 0, 0, array.length}};
       return result;
     }
     plan().for_each_run(array.how, array.source, rank(),
@@ -215,7 +232,8 @@ class basic_checkpoint_loader {
     // The buffer grows as data arrives, because the size that a file states may be corrupt.
     if (array.bases) {
       auto& from = ranks_[at(array.source)];
-      auto& all = array.section == sections_.size() + 1 ? from.bases : from.rates;
+      auto const beyond = array.section - sections_.size();
+      auto& all = beyond == 1 ? from.bases : beyond == 2 ? from.rates : from.history;
       all.insert(all.end(), bytes.begin(), bytes.end());
       return;
     }
@@ -313,12 +331,12 @@ class basic_checkpoint_loader {
   [[nodiscard]] std::vector<std::byte> const& damping_state() const noexcept {
     return damping_state_;
   }
-  //! The result is empty if the files have none.
+  //! These two results are empty if the files have no such section.
   [[nodiscard]] std::span<std::byte const> rates() const noexcept {
-    for (auto const& each : ranks_) {
-      if (!each.rates.empty()) return each.rates;
-    }
-    return {};
+    return first_of(&old_rank::rates);
+  }
+  [[nodiscard]] std::span<std::byte const> history() const noexcept {
+    return first_of(&old_rank::history);
   }
   //! Describes a tensor that the files have in another shape, or is empty.
   [[nodiscard]] std::string changed_shape() const { return shapes_ ? shapes_->warning() : ""; }
@@ -330,7 +348,7 @@ class basic_checkpoint_loader {
     unsigned opened = 0;  // bit s is set once section s has been opened
     float unit = 1;       // rescales this rank's residual from the saved beta1 to the new one
     std::vector<mask_word> masks = {};  // collects the pieces until all have arrived
-    std::vector<std::byte> bases = {}, rates = {};
+    std::vector<std::byte> bases = {}, rates = {}, history = {};
   };
   //! The geometry and masks that all old ranks with the same node part must agree on.
   struct known_part {
@@ -347,6 +365,13 @@ class basic_checkpoint_loader {
   void expect_size(std::uint64_t size, stored_array const& array) const {
     expect_in_file(who_, "the size of a part of the optimizer state", size,
                    std::uint64_t{array.element * at(array.length)});
+  }
+  [[nodiscard]] std::span<std::byte const> first_of(
+      std::vector<std::byte> old_rank::*section) const noexcept {
+    for (auto const& each : ranks_) {
+      if (!(each.*section).empty()) return each.*section;
+    }
+    return {};
   }
   [[nodiscard]] bool checks_shapes() const noexcept { return shapes_ && !map_; }
   [[nodiscard]] bool reads_damping() const noexcept {
@@ -432,12 +457,17 @@ class basic_checkpoint_loader {
                                                      std::uint64_t size) {
     auto const shard = shard_length(source);
     if (name == master_section || name == rest_section) return owned_weights(source, name, size);
-    bool const is_rates = name == rates_section && reads_rates_;
-    if (is_rates || (name == damping_section && reads_damping())) {
-      auto const words = static_cast<std::int64_t>(size / sizeof(float));
-      return {{source, sections_.size() + (is_rates ? 2 : 1), route::replicated, /*masks=*/false,
-               sizeof(float), words, /*bases=*/true}};
-    }
+    auto const whole = [&](std::size_t beyond) {
+      return stored_array{.source = source,
+                          .section = sections_.size() + beyond,
+                          .how = route::replicated,
+                          .element = sizeof(float),
+                          .length = static_cast<std::int64_t>(size / sizeof(float)),
+                          .bases = true};
+    };
+    if (name == damping_section && reads_damping()) return whole(1);
+    if (name == rates_section && reads_rates_) return whole(2);
+    if (name == history_section && reads_history_) return whole(3);
     if (auto const kind = stored_flight::kind_of(name); kind != stored_flight::none) {
       if (interrupted_) return {};
       if (flight_.kind != stored_flight::none && flight_.kind != kind) fail(other_flights);
@@ -613,7 +643,7 @@ class basic_checkpoint_loader {
   std::optional<tensor_map> map_;
   std::optional<shape_check> shapes_;
   std::vector<int> lost_, heirs_;
-  bool interrupted_ = false, in_place_ = false, reads_rates_ = false;
+  bool interrupted_ = false, in_place_ = false, reads_rates_ = false, reads_history_ = false;
 
   // The members below are valid once describe() has seen the first header.
   std::optional<reshard_plan> plan_;

@@ -88,7 +88,7 @@ class shared_reading {
       return array.how == route::gathered ? static_cast<std::uint64_t>(plan.to().nodes()) : 1;
     std::uint64_t count = 0;
     for (int target = 0; target < plan.to().ranks(); ++target) {
-      bool const reads = array.bases ? loader_->takes_bases(array.source, target)
+      bool const reads = array.bases ? loader_->takes_whole(array, target)
                                      : target == loader_->rank() ||
                                            plan.count(array.how, array.source, target) > 0;
       if (reads) ++count;

@@ -60,6 +60,7 @@ template <communicator C>
                            s.where, sections_of(s), s.damping ? &s.damping->plan() : nullptr);
   if (s.binding.audits) loader.check_shapes(s.binding.refuses_swapped_shapes);
   if (s.binding.audits && !s.rates.values().empty()) loader.read_rates();
+  if (s.binding.audits && !s.jumps.values().empty()) loader.read_history();
   return loader;
 }
 
@@ -72,6 +73,7 @@ void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   s.adopt_masks(op, loader.masks());
   if (s.damping) s.damping->restore(op, loader.damping_state());
   s.rates.restore(loader.rates());
+  s.jumps.restore(loader.history());
   s.loaded = loaded_facts<C>{loader.masks_hash(), header.whole_master_weights, loader.take_flight(),
                              next_loaded_changes<C>};
   s.origin = {};

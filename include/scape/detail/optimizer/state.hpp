@@ -35,6 +35,7 @@
 #include <scape/detail/optimizer/memory.hpp>
 #include <scape/detail/optimizer/pace.hpp>
 #include <scape/detail/optimizer/pinned_bytes.hpp>
+#include <scape/detail/optimizer/rate_jumps.hpp>
 #include <scape/detail/optimizer/shape.hpp>
 #include <scape/detail/optimizer/step_notices.hpp>
 #include <scape/detail/optimizer/step_order.hpp>
@@ -226,6 +227,11 @@ struct optimizer_state : optimizer_shape {
   //! Whether the step that the trainer is in, or begins next, is delayed.
   [[nodiscard]] bool delays() const noexcept {
     return delay && slots.calls() >= config.delay_start();
+  }
+  //! Notes the rates of step number `call`, and returns whether that step has to apply its own
+  //! weight update in spite of a delay. Call it once per step. A flush has to, whatever its rate.
+  [[nodiscard]] bool follow_jumps(std::int64_t call) noexcept {
+    return buckets[0].densities.flushes(call) || jumps.follow(arguments.staged());
   }
   //! Whether the trainer's current step sends no bucket until it has all gradients. Needs buckets.
   [[nodiscard]] bool sends_late() const noexcept {
@@ -532,6 +538,11 @@ struct optimizer_state : optimizer_shape {
   travelling_time time;
   last_rates rates{config.follows_rates() && model().size() > 0 ? at(layout.parameter_groups())
                                                                 : 0};
+  //! An empty node part loads no such history, so a job that has one follows no jumps.
+  rate_jumps jumps{config.options.damping > 0 &&
+                           node_parts{model().size(), where.part.count}[0].size() > 0
+                       ? at(layout.parameter_groups())
+                       : 0};
 
   // State that only checkpointing and regroup() set.
   loaded_facts<C> loaded;

@@ -65,6 +65,10 @@ template <communicator C>
     sections.emplace_back(rates_section, spread::bases,
                           std::span(const_cast<float*>(rates.data()), rates.size()));
   }
+  if (auto const groups = s.jumps.values(); s.binding.audits && !groups.empty()) {
+    std::span const writable(const_cast<rate_history*>(groups.data()), groups.size());
+    sections.emplace_back(history_section, spread::bases, writable).element = sizeof(float);
+  }
   return {s.where.part, std::move(header), std::move(sections)};
 }
 

@@ -19,7 +19,8 @@
 //!
 //! With options.delay the phases are the same, but the trainer's call returns earlier. The call
 //! applies the previous step's weight update and accumulates the gradient. A background thread or
-//! stream then runs exchange, decide, update, gather and select: see delay.hpp.
+//! stream then runs exchange, decide, update, gather and select: see delay.hpp. After a jump of a
+//! learning rate, the call waits for them: see rate_jumps.hpp.
 //!
 //! With options.damping, accumulate damps the gradient and apply damps the weight update: see
 //! damping.hpp.
@@ -370,7 +371,7 @@ struct optimizer_step {
     return rest;
   }
   //! Starts the remaining phases of a delayed step on the background thread or stream. If the step
-  //! is a flush, also waits for them and applies the weight update.
+  //! is a flush or follows a jump of a rate, also waits for them and applies the weight update.
   template <class Rest, class Weights>
   step_report const& run_beside(Rest const& rest, Weights const& weights) const {
     auto const job = [rest](context_type const& work) {
@@ -384,12 +385,12 @@ struct optimizer_step {
     if (s.call() == s.config.delay_start() && s.noise_rank() == 0)
       warn_of_early_delay(op, s.config);
     if (s.noise_rank() == 0) hints<C>::note_delay(*s.comm);
-    bool const flushes = s.buckets[0].densities.flushes(s.call());
+    bool const waits = s.follow_jumps(s.call());
     comm_locks const locks{comm_lock::of(op, *s.comm), topology.node_lock(op)};
     s.order.guarded([&] { s.delay->background.start(op, ctx, locks, job); });
     if (!s.delay->has_copies) s.await_delayed(ctx);
     if constexpr (Rest::has_buckets) finish_pieces(weights);
-    return flushes ? deliver_now<Rest::has_buckets>(weights) : s.report;
+    return waits ? deliver_now<Rest::has_buckets>(weights) : s.report;
   }
 
   //! Calls send_mask(context) to select and send the next mask, and then ends and reports the step.
@@ -409,6 +410,7 @@ struct optimizer_step {
     end_messages(op, ctx, s);
     s.report.bytes.mask += s.mask_bytes();
     report_outcome<Policy>(op, ctx, s, s.slots.calls() + 1);
+    static_cast<void>(s.follow_jumps(s.slots.calls()));  // This step has waited anyway.
     s.slots.count_step(capturing);
     s.order.end_step();
     s.show_notices();

@@ -589,9 +589,10 @@ class SparseOptimizer(torch.optim.Optimizer):
         max_norm, attendance = self._training.max_norm(), self._training.attendance
         if attendance is not None:
             requests, max_norm = attendance.follow(requests, max_norm)
+        waits = False
         for optimizer, request in zip(optimizers, () if flush else requests):
-            optimizer._training.before_step(request.settings)
-        take_step(requests, max_norm, getattr(self, "grad_scale", None), flush)
+            waits |= optimizer._training.before_step(request.settings)
+        take_step(requests, max_norm, getattr(self, "grad_scale", None), flush, waits)
         for optimizer in optimizers:
             if attendance is not None:
                 optimizer._replica.set_shares(attendance.shares)

@@ -99,7 +99,8 @@ def offered_settings(training: Training) -> LeaderSettings:
     options = [*map(options_of, training.optimizer.param_groups)]
     sets = [*map(SetNotes.of, training.replica.parameter_sets)]
     limit, kept = training.optimizer.max_grad_norm, record_of(training.options)
-    return LeaderSettings(options, limit, training.replica.placeholders, sets, kept)
+    schedule = training.replica.schedule.notes()
+    return LeaderSettings(options, limit, training.replica.placeholders, sets, schedule, kept)
 
 
 def trained_tensors(training: Training) -> dict[str, torch.Tensor]:

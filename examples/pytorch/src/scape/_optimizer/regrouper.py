@@ -512,6 +512,7 @@ class Regrouper:
             training.options = _options_under(settings, training)
             training.optimizer.max_grad_norm = settings.max_grad_norm
             replica.succeed(training.replica)
+            replica.schedule.restore(settings.schedule)
             replica.pace.restart()
             replica.set_shares(Shares())
             training.attendance = None

@@ -605,11 +605,14 @@ class Training:
         self.has_state, self.health.is_scaled = True, scaled
         return Request(self.replica, settings, self.resets, self.health)
 
-    def before_step(self, settings: Sequence[Settings]) -> None:
-        """Call it with the hyperparameters that a step will use, unless it is a flush."""
+    def before_step(self, settings: Sequence[Settings]) -> bool:
+        """Call it with the hyperparameters that a step will use, unless it is a flush. Returns
+        whether the step has to apply its own weight update in spite of a delay."""
         replica = self.replica
         self.norm_reads.before_step(replica)
-        replica.schedule.follow_rates(settings, replica.parameter_sets, replica.wait_for_engines)
+        sets = replica.parameter_sets
+        follows_jump = replica.schedule.follow_rates(settings, sets, replica.wait_for_engines)
+        return follows_jump and self.options.damping > 0
 
     # Ending a step
 

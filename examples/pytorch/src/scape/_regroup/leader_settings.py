@@ -45,6 +45,7 @@ class LeaderSettings(NamedTuple):
         options: each parameter group's options, such as the learning rate that a scheduler has set.
         placeholders: whether the flat layout comes from a loaded checkpoint that has placeholders,
             which are dummy tensors that only fill a position in the layout.
+        schedule: the history of the learning rates, as ScheduleWatch.notes() returns it.
         kept: the settings that a recipe may choose; see _state/saved_settings.py.
     """
 
@@ -52,6 +53,7 @@ class LeaderSettings(NamedTuple):
     max_grad_norm: float | None
     placeholders: bool
     sets: list[SetNotes]
+    schedule: dict[str, Any]
     kept: dict[str, Any] | None = None
 
     def merged(self, groups: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -1,12 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Follows the learning rates over the steps, on the host.
+"""Follows the learning rates over the steps, on the host, by the rules of the C++ library.
 
-A sharp fall of a rate scales the weights' quantization error, as in C++: see last_rates.hpp.
+A sharp fall of a rate scales the weights' quantization error: see last_rates.hpp. After a jump of a
+rate, delayed steps wait for the network: see rate_jumps.hpp.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import repeat
 from typing import Any
 
 from .. import _core
@@ -18,28 +20,41 @@ class ScheduleWatch:
     """One optimizer's history, which outlives a change of ranks or parameters."""
 
     def __init__(self) -> None:
-        self._last: list[float] = []  # Each group's last nonzero rate.
+        # Both lists have one entry per group. The first has its last nonzero rate.
+        self._last: list[float] = []
+        self._histories: list[_core.RateHistory] = []
 
     def notes(self) -> dict[str, Any]:
-        """Returns what a checkpoint keeps."""
-        return {"rates": [[last] for last in self._last]} if self._last else {}
+        """Returns what a checkpoint keeps, and what a regroup gives to all ranks."""
+        rates = [[last, h.steps, h.level] for last, h in zip(self._last, self._histories)]
+        waits = [history.waits for history in self._histories]
+        return {**({"rates": rates} if rates else {}), **({"waits": waits} if any(waits) else {})}
 
     def restore(self, notes: Mapping[str, Any]) -> None:
-        self._last = [float(group[0]) for group in notes.get("rates", ())]
+        rates = notes.get("rates", ())
+        self._last = [float(last) for last, _, _ in rates]
+        self._histories = [
+            _core.RateHistory(level, steps, waits)
+            for (_, steps, level), waits in zip(rates, notes.get("waits", repeat(0)))
+        ]
 
     def follow_rates(
         self,
         settings: Sequence[Settings],
         sets: Sequence[ParameterSet],
         wait_for_engines: Callable[[], None],
-    ) -> None:
-        """Call it before each step but a flush, which should deliver the quantization error."""
-        self._last += [0.0] * (len(settings) - len(self._last))
+    ) -> bool:
+        """Notes a step's rates, and returns whether that step follows a jump. Call it before each
+        step but a flush, which should deliver the quantization error."""
+        while len(self._last) < len(settings):
+            self._last.append(0.0)
+            self._histories.append(_core.RateHistory())
+        follows_jump = False
         for g, group in enumerate(settings):
-            if not (rate := group.lr):
-                continue
-            if (factor := _core.factor_after_fall(self._last[g], rate)) != 1:
+            follows_jump |= self._histories[g].follow(group.lr)
+            if (factor := _core.factor_after_fall(self._last[g], group.lr)) != 1:
                 wait_for_engines()
                 for each in sets:
                     each.scale_quantization_error(g, factor)
-            self._last[g] = rate
+            self._last[g] = group.lr or self._last[g]
+        return follows_jump

@@ -43,13 +43,18 @@ class Request(NamedTuple):
 
 
 def take_step(
-    requests: Sequence[Request], max_norm: float, scale: torch.Tensor | None, flush: bool
+    requests: Sequence[Request],
+    max_norm: float,
+    scale: torch.Tensor | None,
+    flush: bool,
+    waits: bool = False,
 ) -> None:
     """Collective. Steps all optimizers with one gradient norm and one decision to skip.
 
     Only the first optimizer must exist on every pipeline stage. `scale` is the loss scale. A
     `flush` takes no gradients, sends every coordinate of the error-feedback residual, and ignores
-    the optimizers of average_gradients().
+    the optimizers of average_gradients(). A delayed step that is a flush or `waits` applies its own
+    weight update.
     """
     replicas, alone = [request.replica for request in requests], len(requests) == 1
     for replica in replicas:
@@ -57,6 +62,8 @@ def take_step(
     _expect_delayed_alike(replicas)
     steps = [_Step(request, max_norm, scale, flush, alone) for request in requests]
     _run(UNDELAYED if steps[0].delay is None else DELAYED, steps)
+    for replica in replicas if flush or waits else ():
+        replica.deliver()
     for step in steps:
         step.remove_dropped()
     if steps[0].begin_again():
@@ -292,12 +299,9 @@ class _Step:
         return all(have_copies)
 
     def release(self) -> None:
-        """Releases the model's tensors at the end of a delayed step(). A flush also applies its
-        update at once."""
+        """Releases the model's tensors at the end of a delayed step()."""
         for parameter_set in self._sets:
             parameter_set.release_tensors()
-        if self.flush:
-            self.replica.deliver()
 
     def receive_delayed(self) -> None:
         self._wait_until_sent()

@@ -11,6 +11,7 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -28,6 +29,7 @@ from .._model.tensor_table import TensorTable, elements
 from .._torch import internals
 from .engine import Engine, Span
 from .node_part import NodePart
+from .turns import Turns
 from .upload import upload
 
 # The default number of buckets, which is reduced to keep LEAST_BUCKET_LENGTH elements in each.
@@ -80,6 +82,7 @@ class ParameterSet:
     Attributes:
         gradients: this rank's own, from collect() to update(); empty tensors stand for zeros.
         withheld: the frozen parameters whose master weights may be ahead of the model.
+        turns: what damped matrices keep between their turns, in place of that lead.
         in_flight: None unless a delayed update is pending. Otherwise a function that returns the
             step's Held, and may be called once the step's background work has ended.
     """
@@ -112,6 +115,7 @@ class ParameterSet:
             self.node = NodePart(within, self.table, engine_buckets, has_copies)
         self.comm, self._within = Communicator(between, self.table.device), within
         self.withheld: set[int] = set()
+        self.turns = Turns(self.table.device)
         # By group, the factor of what the step in flight will add to held master weights.
         self._late_factors: dict[int, float] = {}
         self.in_flight: Callable[[], Held] | None = None
@@ -266,6 +270,8 @@ class ParameterSet:
         engine.settings[:, 3] = used
         if missing := [i for i, has in enumerate(used_here) if not has]:
             idle = ((used == 0) & (engine.nonfinite == 0)).to(engine.ages.dtype)
+            if engine.damping:
+                self.turns.has_idled.logical_or_(idle.any())
             for i in missing:
                 for state, _ in self._owned(i):
                     engine.ages[state].sub_(idle[i])
@@ -275,6 +281,7 @@ class ParameterSet:
         self._thaw(held, engine.nonfinite)
         with self._holding(held):
             engine.core.update(engine.stream())
+        self._apply_deferred(held, engine.nonfinite)
         if not engine.buckets:
             if wait_for_masks:
                 engine.core.wait_for_masks(engine.stream())
@@ -302,20 +309,26 @@ class ParameterSet:
         held = self.in_flight()
         self._apply_changes(held)
         self._thaw(held, nonfinite)
+        self._apply_deferred(held, nonfinite)
         self._count_bytes()
         self._write_weights()
 
     def forget(self, i: int) -> None:
-        """Resets all that parameter `i` has from earlier steps, except its damping basis."""
+        """Resets all that parameter `i` has from earlier steps, except its damping basis. A matrix
+        that trains in turns also keeps its pending updates; see Turns.survives_reset()."""
         engine = self.engine
-        cleared = [engine.first_moment, engine.second_moment, engine.ages, engine.weight_residual]
+        cleared = [engine.first_moment, engine.second_moment]
+        weights = self.table.weight(i) if self.is_damped(i) else None
+        if weights is None or not self.turns.survives_reset(i, elements(weights)[self._synced[i]]):
+            cleared += [engine.ages, engine.weight_residual]
+            self.withheld.discard(i)
+            self._drop_deferred(i)
+            self.clear_residual(i)
         for state, _ in self._owned(i):
             for values in cleared:
                 values[state] = 0
         engine.steps[i] = 0
         engine.core.restart_boosts(*self._offsets[i : i + 2], engine.stream())
-        self.withheld.discard(i)
-        self.clear_residual(i)
 
     def scale_quantization_error(self, group: int, factor: float) -> None:
         """Scales what the weights of a parameter group still lack of their earlier updates."""
@@ -326,6 +339,8 @@ class ParameterSet:
         for i in (i for i, p in enumerate(self.parameters) if p.group == group):
             for state, _ in self._owned(i):
                 self.engine.weight_residual[state] *= factor
+            if i in self.turns.deferred:
+                self.turns.deferred[i] *= factor
 
     def share_boosts(self, source: int) -> None:
         """Collective. Gives all ranks of `comm` the boosts of its rank `source`."""
@@ -361,6 +376,7 @@ class ParameterSet:
 
     def memory(self) -> dict[str, int]:
         parts = self.engine.memory()
+        parts["residual"] += sum(update.nbytes for update in self.turns.deferred.values())
         parts["scratch"] += self.table.copied_bytes()
         if self.node:
             parts["scratch"] += self.node.scratch_bytes
@@ -383,17 +399,33 @@ class ParameterSet:
             for i in thawed:
                 self._catch_up(i)
 
+    def _apply_deferred(self, held: Held, nonfinite: torch.Tensor) -> None:
+        """Adds their deferred updates to newly unfrozen matrices, unless the step was skipped, or
+        was dropped because the script had replaced the weights."""
+        thawed = self.turns.deferred.keys() - held.still
+        if thawed and not nonfinite.logical_or(self.engine.skipped):
+            for i in thawed:
+                self._weights(i).add_(self.turns.deferred.pop(i))
+
+    def _drop_deferred(self, i: int) -> None:
+        """Discards a matrix's deferred updates, and the one that the step in flight would add."""
+        self.turns.deferred.pop(i, None)
+        if self.in_flight is not None and self.is_damped(i):
+            frozen, still = self.in_flight()
+            self.in_flight = partial(Held, [j for j in frozen if j != i], still)
+
     @contextmanager
     def _holding(self, held: Held) -> Iterator[None]:
         """Keeps the `held` parameters unchanged across the block. Late updates that error feedback
         delivers to them go to their master weights instead.
 
-        A damped matrix loses them. Its master weights' lead would be sent and boosted again in
-        every step, and so grow without bound."""
+        A frozen damped matrix defers them; see Turns. One that still has gradients, at a learning
+        rate of 0, loses them, but they are only quantization error."""
         engine = self.engine
         # Without a weight residual the sync is lossless, so no update arrives late.
         frozen, still = held if engine.weight_residual_kept else Held()
         self.withheld.update(i for i in frozen if engine.spans[i].sparse and not self.is_damped(i))
+        deferring = {*filter(self.is_damped, frozen)}
         before = {i: self._weights(i).clone() for i in still if engine.has_moved}
         try:
             yield
@@ -405,6 +437,10 @@ class ParameterSet:
                 for state, own in () if self.is_damped(i) else self._owned(i):
                     late = self._weights(i)[own].float() - old[own]
                     engine.weight_residual[state].add_(late, alpha=factor)
+                if i in deferring:
+                    # An infinite weight, such as a masking score, must not give Inf - Inf.
+                    late = self._weights(i).sub_(old).nan_to_num_(0)
+                    self.turns.defer(i, late, factor, engine.spans[i].density)
                 self._weights(i).copy_(old)
 
     def _write_weights(self) -> None:
@@ -416,6 +452,9 @@ class ParameterSet:
             else:
                 self.engine.core.all_gather(self.engine.stream())
             self.node.end_step(self.engine.core.density())
+        if self.turns.checksums is not None:
+            damped = filter(self.is_damped, range(len(self.parameters)))
+            self.turns.record({i: self._weights(i) for i in damped})
         self.table.write_back(self._whole, after_step=True)
         self._whole = []
 

@@ -11,6 +11,7 @@ import torch
 from .._comm.collectives import sum_over
 from .._comm.communicator import Communicator
 from .._engine.parameter_set import ParameterSet
+from .._engine.turns import Turns
 from .._model.parallel import describe, is_distributed, placed_like
 from .._model.parameters import local
 from .._model.storage import expect_present
@@ -186,7 +187,7 @@ class AdamWState:
         for parameter_set in self._replica.parameter_sets:
             engine = parameter_set.engine
             engine.restart()
-            parameter_set.withheld = set()
+            parameter_set.withheld, parameter_set.turns = set(), Turns(parameter_set.table.device)
             for i, p in enumerate(parameter_set.parameters):
                 if (entry := self._entries.get(p.tensor)) is None:
                     continue

@@ -50,3 +50,4 @@ def _carry_set(old: ParameterSet, new: ParameterSet, replica: Replica) -> None:
     new.engine.steps.copy_(torch.tensor([0 if j is None else steps[j] for j in indices]))
     new.engine.has_moved = old.engine.has_moved
     new.withheld = {i for i, j in enumerate(indices) if j in old.withheld}
+    new.turns = old.turns.select(indices)

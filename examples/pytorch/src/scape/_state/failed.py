@@ -7,6 +7,7 @@ import warnings
 
 from .._comm.collectives import objects_of
 from .._core import MOST_STEPS_APART
+from .._engine.turns import Turns
 from .._model.parameters import Parameter
 from .._step.replica import Replica
 from .format import Parts
@@ -61,6 +62,11 @@ class FailedState(SavedState):
             what = f"the parts of ranks {lost} of {self._ranks} are lost, and their moments restart"
         warnings.warn(f"scape: the state was saved after a failed step; {what}", stacklevel=2)
         return warning
+
+    def _restore_turns(self) -> None:
+        """Discards the deferred updates, since the survivors' may be a step apart."""
+        for parameter_set in self._sets:
+            parameter_set.turns = Turns(parameter_set.table.device)
 
     def _check_restarted(self, parameters: list[Parameter]) -> None:
         """Skips the collective check of rank-local parameters without saved state. Only the ranks

@@ -10,6 +10,7 @@ first parameter's entry holds everything and the others a 0:
                "<a record's key>-checksums": the checksums of the record's blocks; see record.py,
                "<global rank>-notes": compressed JSON; see own_parts(),
                "<global rank>-local": its rank-local tensors, if any; see local.py,
+               "<global rank>-deferred": frozen matrices' updates, if any; see saved_turns.py,
                "<global rank>-failed": one byte, only after a failed step; see failed.py,
                "<global rank>-replica-...": one byte; see replica_keys.py}}
 
@@ -42,6 +43,7 @@ from .local import LocalState, expect_packable, pack
 from .record import Record, checksums_of
 from .replica_keys import all_replicas, replicas_in, this_replica
 from .reshard import in_rounds
+from .saved_turns import DEFERRED, pack_deferred, turn_notes
 from .stored import Entry, in_memory
 
 KEY = "scape"
@@ -135,6 +137,7 @@ def own_parts(
                 "starts": layout_of(parameter_set).starts,
                 "steps": parameter_set.engine.steps.tolist(),
                 "withheld": sorted(parameter_set.withheld),
+                **turn_notes(parameter_set.turns),
             }
             for parameter_set in replica.parameter_sets
         ],
@@ -156,6 +159,9 @@ def own_parts(
         parts[key] = torch.zeros(1, dtype=torch.uint8, device="cpu")
     if (own := pack(replica.local)) is not None:
         parts[f"{rank}-local"] = own
+    # A state with the mean residual has no room for tensors that every rank would store whole.
+    if means is None and (deferred := pack_deferred(replica.parameter_sets)) is not None:
+        parts[f"{rank}{DEFERRED}"] = deferred
     return parts
 
 

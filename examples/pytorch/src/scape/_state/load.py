@@ -25,6 +25,7 @@ from .names import ADVICE, match_sets
 from .record import Record
 from .replica_keys import all_replicas, replicas_in, this_replica
 from .reshard import Resharding, Summary
+from .saved_turns import DEFERRED, restored_turns, unpack_deferred
 from .stored import Stored, in_memory
 
 
@@ -55,6 +56,7 @@ class SavedState:
         self._ranks_per_node = int(self._notes.get("ranks_per_node", 1))
         self._read_local(self._keys.get(replica.replicas.rank, "") if self._same else own)
         self._check_notes()
+        self._deferred = unpack_deferred(parts.get(f"{own}{DEFERRED}"))
         self.groups: list[dict[str, Any]] | None = self._notes.get("groups")
         # Read this rank's records into memory, since the engines may load them without conversion.
         for key in (record_key(own, b) for b in sets if self._same):
@@ -106,6 +108,7 @@ class SavedState:
             else:
                 engine.steps.fill_(step - engine.core.report(engine.stream())["skipped_steps"])
                 parameter_set.withheld = set()
+        self._restore_turns()
         self._replica.calls = self.step
         self._replica.repeats = int(self._notes.get("repeats", 0))
         self._replica.schedule.restore(self._notes)
@@ -232,6 +235,13 @@ class SavedState:
                 f"the state has the rank-local parameters of {int(parts['ranks'])} ranks, which "
                 "cannot be resharded; start as many ranks as saved it"
             )
+
+    def _restore_turns(self) -> None:
+        for b, (each, (saved_set, indices)) in enumerate(zip(self._sets, self._matches)):
+            notes = self._notes["buckets"][saved_set] if self._notes else {}
+            layout = self._record(b, self._index).layout
+            deferred = self._deferred.get(saved_set, {})
+            each.turns = restored_turns(each, indices, layout, notes, deferred)
 
     def _restore_local(self) -> OverwriteWarning | None:
         replica = self._replica

@@ -8,15 +8,12 @@ CRC-32 and then torch.save of {"values": {name: tensor}, "state": {name: LocalOp
 
 from __future__ import annotations
 
-import io
 import warnings
-import zlib
 from collections.abc import Collection, Sequence
 from typing import Any
 
 import torch
 
-from .._comm.plain import load_tensors
 from .._model.parameters import Parameter, local
 from .._model.rank_local import RankLocal
 from .._model.selection import full_name, named_tensors
@@ -24,8 +21,8 @@ from .._model.storage import OFFLOADING, expect_present
 from .._step.audit import OFFLOADED, fingerprint, listed
 from .._step.local_optimizer import LocalOptimizer
 from .._torch import internals
+from .packing import from_entry, to_entry
 
-_CRC_BYTES = 4
 Tensors = dict[str, torch.Tensor]
 
 
@@ -78,11 +75,7 @@ def encode(values: Tensors, state: dict[str, Tensors]) -> torch.Tensor:
     def copies(tensors: Tensors) -> Tensors:
         return {name: local(t).detach().to("cpu", copy=True) for name, t in tensors.items()}
 
-    file = io.BytesIO()
-    torch.save({"values": copies(values), "state": {n: copies(s) for n, s in state.items()}}, file)
-    data = bytearray(zlib.crc32(file.getbuffer()).to_bytes(_CRC_BYTES, "little"))
-    data += file.getbuffer()
-    return torch.frombuffer(data, dtype=torch.uint8).clone()
+    return to_entry({"values": copies(values), "state": {n: copies(s) for n, s in state.items()}})
 
 
 def warn_of_rank_0(names: Collection[str], lacking: str) -> None:
@@ -101,11 +94,7 @@ class LocalState:
     """Reads encode()'s bytes and validates them. Only the restore methods change anything."""
 
     def __init__(self, packed: torch.Tensor) -> None:
-        data = packed.cpu().numpy().tobytes()
-        crc, content = int.from_bytes(data[:_CRC_BYTES], "little"), data[_CRC_BYTES:]
-        if zlib.crc32(content) != crc:
-            raise ValueError("the state's rank-local tensors are corrupt")
-        saved = load_tensors(content)
+        saved = from_entry(packed, "the state's rank-local tensors")
         self.values: Tensors = saved["values"]
         self.state: dict[str, Tensors] = saved["state"]
 

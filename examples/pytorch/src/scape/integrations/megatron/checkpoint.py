@@ -149,10 +149,12 @@ def _of_other_replicas(sizes: Mapping[str, Any], prefix: str, replica: int) -> d
 def _parts_of(optimizer: SparseOptimizer) -> dict[str, torch.Tensor]:
     """Returns this rank's state entries, padded to constant lengths, since Megatron may reuse the
     plan of an earlier save. The compressed notes vary in length, and zlib ignores their padding.
-    With a delay, the records vary in length too.
+    With a delay, the records vary in length too. The deferred updates of frozen matrices come and
+    go, so they are left out.
     """
     parts = {**(find_parts(optimizer.state_dict()["state"]) or {})}
     del parts["ranks"]
+    parts = {key: entry for key, entry in parts.items() if not key.endswith("-deferred")}
     if _host.has_delay(optimizer):
         _host.pad_records(parts)
     key = next(key for key in parts if key.endswith("-notes"))

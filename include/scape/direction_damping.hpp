@@ -31,9 +31,10 @@ namespace scape {
 //!
 //! A matrix gets at most min(rows, columns) / 4 directions, where only the rows and columns with a
 //! nonzero gradient count. It is not damped while at most a quarter of its rows have a nonzero
-//! gradient. All ranks hold the same bases. They compute bitwise identical results from the same
-//! input, provided that all or none of them are compiled with fused multiply-add. With
-//! options.damping, the optimizer does the equivalent of the following in step t:
+//! gradient, or while single elements of its gradient stay zero, as masked ones do. All ranks hold
+//! the same bases. They compute bitwise identical results from the same input, provided that all or
+//! none of them are compiled with fused multiply-add. With options.damping, the optimizer does the
+//! equivalent of the following in step t:
 //!
 //!     if (d.observes(t)) d.observe(ctx, gradient);
 //!     d.damp(ctx, gradient, t);

@@ -111,6 +111,48 @@ TEST_CASE_TEMPLATE("only rows and columns with a gradient count, and only they c
   });
 }
 
+//! Learns from `steps` gradients in which `is_zero(step, row, column)`, and returns how many of the
+//! first bases leave the matrix undamped.
+template <class Backend, class C>
+int undamped_bases(C& comm, bool transposed, int steps, bool (*is_zero)(int, int, int)) {
+  auto const l = end_to_end({{.length = 1024, .columns = 32, .transposed = transposed}}, 1);
+  damping_rig<Backend, C> rig(comm, l, 2);
+  serial_damping serial;
+  serial.add_part<Backend>(l, {{0, l.size()}}, 1, 2);
+  for (int t = 0; t < steps; ++t) {
+    auto g = sharp_gradient(l, 0, t);
+    for (int e = 0; e < 1024; ++e) {
+      if (transposed ? is_zero(t, e % 32, e / 32) : is_zero(t, e / 32, e % 32)) g[at(e)] = 0;
+    }
+    rig.learn(g);
+    serial.matrices[0].observe(g, 1);
+    serial.refresh();
+    serial.adopt();
+    auto const damped = rig.damped(g);
+    CHECK(same_bits(damped, serial.damped(g)));
+    if (damped != g) return t;
+  }
+  return steps;
+}
+
+TEST_CASE_TEMPLATE("a matrix is not damped while some of its gradients are masked", Backend,
+                   COMMUNICATORS) {
+  Backend::ranks(1, [](auto& comm) {
+    for (bool const transposed : {false, true}) {
+      auto const undamped = [&](bool (*is_zero)(int, int, int)) {
+        return undamped_bases<Backend>(comm, transposed, 5, is_zero);
+      };
+      CHECK(undamped([](int, int i, int j) { return i == 20 && j == 7; }) == 5);
+      // The mask ends.
+      CHECK(undamped([](int t, int i, int j) { return t < 2 && i == j; }) == 2);
+      // The zeros move, as those of a ReLU do.
+      CHECK(undamped([](int t, int i, int j) { return (i + j) % 4 == t % 4; }) == 3);
+      // Half of the rows have no gradient in each step, which says nothing about their masks.
+      CHECK(undamped([](int t, int i, int j) { return i % 2 == t % 2 || j > i; }) == 5);
+    }
+  });
+}
+
 //! The reference is the optimizer with the damped rule but without damping's passes or a delay,
 //! within serial damping.
 template <class Backend, class Ranks>

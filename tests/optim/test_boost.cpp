@@ -141,14 +141,40 @@ TEST_CASE("a flat direction that drifts far does not boost a sharp one that osci
   });
 }
 
-TEST_CASE("only at a very low rate does the boost undo all of the gradient's damping") {
+//! Noise, and 64 times as much along the unit vector `direction`.
+template <float (*direction)(std::int64_t column)>
+std::vector<float> sharp_along(layout const&, int, std::int64_t t) {
+  return make_vector(elements, [&](std::int64_t e) {
+    return 64 * normal(1, 0, t, e / width) * direction(e % width) + normal(2, 0, t, e);
+  });
+}
+float on_one_column(std::int64_t column) { return column == 5 ? 1 : 0; }
+float on_all_columns(std::int64_t /*column*/) { return 0.125F; }
+
+//! Returns the factor by which the first matrix's update is multiplied in its sharpest direction.
+float update_factor(host_trainer& r) {
+  auto const& damper = *detail::internals::part_state(r.opt).damping;
+  return 1 - damper.bases()[at(damper.plan().matrices[0].shape().shrinks() + max_damping)];
+}
+
+TEST_CASE("even the largest stored boost moves a direction at half of AdamW's pace") {
   thread_backend::ranks(1, [](auto& comm) {
-    auto const highest = [&](float lr) {
-      return matrix_run(comm).boost_after(128, lr, drifting_gradient);
+    auto const highest = [&](decltype(&sharp_gradient) gradient) {
+      matrix_run run(comm);
+      run.boost_after(48, 1e-3F, gradient);
+      auto& damper = *detail::internals::part_state(run.r.opt).damping;
+      std::vector state(damper.state().begin(), damper.state().end());
+      constexpr auto boost =
+          sizeof(detail::damping_header) + offsetof(detail::damped_matrix, boost);
+      std::memcpy(&state[boost], &detail::boost_state::most, sizeof(float));
+      damper.restore("load", state);
+      return update_factor(run.r);
     };
-    constexpr float k = 1.0F / 32;
-    CHECK(is_near(highest(safe_step / 5), std::pow(k, -1.25F)));
-    CHECK(is_near(highest(safe_step / 100), std::pow(k, -1.75F)));
+    // Adam's division by one column's scale undoes the damping of that column.
+    CHECK(std::abs(highest(sharp_along<on_one_column>) - 0.5F) < 0.03F);
+    // Here every column has 65 times the noise's energy, and damping keeps 1/32 of the direction.
+    auto const pace = 32 * std::sqrt((1 + 3.0F / 64) / 65);
+    CHECK(std::abs(highest(sharp_along<on_all_columns>) / pace - 0.5) < 0.03);
   });
 }
 
@@ -238,8 +264,7 @@ TEST_CASE("a crafted boost is refused") {
                                                             {2, nan, 0},
                                                             {2, 1, 17},
                                                             {2, 1, 0, {-1}},
-                                                            {2, 1, 0, {257}},
-                                                            {2, 1, 0, {}, nan}})
+                                                            {2, 1, 0, {257}}})
     CHECK_THROWS_AS(load(boost), checkpoint_error);
 }
 

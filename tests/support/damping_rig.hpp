@@ -49,20 +49,23 @@ inline layout varied_layout(int ranks) {
       ranks);
 }
 
-//! Noise, and in each matrix a direction that is 8 times as large.
+//! Noise, and in each matrix a direction that is 8 times as large. No element is 0, which could be
+//! taken for a masked one.
 inline std::vector<float> sharp_gradient(layout const& l, int node, std::int64_t t) {
   std::vector<float> g;
   for (auto const& span : l.spans()) {
     auto const n = std::max<std::int64_t>(span.columns, 1);
     for (std::int64_t j = 0; j < span.length; ++j) {
       auto const along = small_integer(1, node, t, j / n, 8) * small_integer(2, 0, 0, j % n, 14);
-      g.push_back((along + small_integer(3, node, t, span.offset + j, 8)) / 128);
+      auto const sum = along + small_integer(3, node, t, span.offset + j, 8);
+      g.push_back((sum == 0 ? 1 : sum) / 128);
     }
   }
   return g;
 }
 
-//! sharp_gradient() with a part that keeps its course, which makes the boosts grow.
+//! sharp_gradient() with a part that keeps its course, which makes the boosts grow. A few
+//! elements are 0 by chance.
 inline std::vector<float> drifting_gradient(layout const& l, int node, std::int64_t t) {
   auto g = sharp_gradient(l, node, t);
   std::ranges::transform(g, sharp_gradient(l, 0, 0), g.begin(), std::plus{});

@@ -6,10 +6,12 @@
 //! a hash with the library.
 
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
+#include <optional>
 #include <span>
 #include <utility>
 #include <vector>
@@ -57,8 +59,7 @@ class reference_matrix {
   //! Damps what x has gained since it was `before`, or all of it.
   void damp(std::span<float> x, std::span<float const> before, bool is_update) const {
     for (std::size_t p = 0; auto const gained : gains(x, before, is_update)) {
-      auto const k = faded(kept_[p % r_]);
-      auto const shrink = narrow(1 - (is_update ? boosted(k) : k));
+      auto const shrink = narrow(1 - (is_update ? boosted(p % r_) : kept_[p % r_]));
       auto const factor = std::abs(gained) < 0x1p100F ? -gained * shrink : 0;
       for (std::size_t j = 0; j < n_; ++j) add(x[at(p / r_, j)], factor, u_[p % r_][j]);
       ++p;
@@ -71,35 +72,23 @@ class reference_matrix {
     auto const safe = 0.3 * rms(before) / (double{rate} * std::sqrt(static_cast<double>(n_)));
     bool const rises = rate > peak_rate_;
     if (rises) {
-      if (peak_rate_ == 0 || boost_ > 1) safe_ = bounded(safe);
       auto const same_step = double{boost_} * double{peak_rate_} / double{rate};
       boost_ =
-          peak_rate_ == 0 ? safe_ : bounded(std::max<double>(same_step, std::min(safe_, boost_)));
+          bounded(peak_rate_ == 0 ? safe : std::max(same_step, std::min<double>(safe, boost_)));
       peak_rate_ = rate;
     }
     if (rate > 0 && updates_++ == 16) {
-      safe_ = bounded(safe);
       follow_drift(rises ? 1 : 2);
       peak_rate_ = rate;
       updates_ = 1;
     }
-    if (rate > 0 && strength_ > 0 && strength_ < 256) {
-      safe_ = bounded(safe);
-      auto const most = rises ? 1 / unboosted(faded(std::ranges::min(kept_))) : useful_boost();
-      boost_ = bounded(std::min(5 * safe, most));
-    }
+    if (rate > 0 && strength_ > 0 && strength_ < 256)
+      boost_ = bounded(std::min(5 * safe, useful_boost()));
     std::ranges::transform(drift_, gains(after, before, true), drift_.begin(), std::plus{});
   }
 
   void observe(std::span<float const> g, float scale) {
     auto const p = project(g);
-    std::size_t used = 0;
-    for (std::size_t i = 0; i < rows_; ++i) {
-      bool any = false;
-      for (std::size_t j = 0; j < n_; ++j) any = any || g[at(i, j)] != 0;
-      used += any ? 1 : 0;
-    }
-    used_rows_ = std::max(used_rows_, used);
     for (std::size_t e = 0; e < (r_ + 1) * n_; ++e) {
       auto const k = e / n_, j = e % n_;
       for (std::size_t first = 0; first < rows_; first += 32) {
@@ -111,6 +100,17 @@ class reference_matrix {
         sketch_[k][j] += sum;
       }
     }
+    std::vector<std::size_t> used;
+    for (std::size_t i = 0; i < rows_; ++i) {
+      bool any = false;
+      for (std::size_t j = 0; j < n_; ++j) any = any || g[at(i, j)] != 0;
+      if (any) used.push_back(i);
+    }
+    bool const is_cleared = 4 * used_rows_ > rows_ || narrow(1 - kept_[0]) != 0;
+    if (is_cleared) witness_.reset();
+    if (!is_cleared && 4 * used.size() > rows_) look_for_mask(g, p, used);
+    if (!witness_) refuted_ = 0;
+    used_rows_ = witness_ ? 0 : std::max(used_rows_, used.size());
   }
 
   void refresh() {
@@ -152,10 +152,56 @@ class reference_matrix {
     auto const mean = std::max(others, 0.0) / static_cast<double>(n_ - r_);
     kept_.clear();
     for (double const s : shares_)
-      kept_.push_back(s > mean ? std::max(std::sqrt(mean / s), 1.0 / 32) : 1);
+      kept_.push_back(faded(s > mean ? std::max(std::sqrt(mean / s), 1.0 / 32) : 1));
+    auto const plain = adam_steps(mean, std::vector(r_, 1.0)), damped = adam_steps(mean, kept_);
+    bounds_.clear();
+    for (std::size_t k = 0; k < r_; ++k) {
+      auto const pace = damped[k] > 0 ? plain[k] / (kept_[k] * damped[k]) : 1;
+      bounds_.push_back(narrow(std::max(pace / 2, unboosted(kept_[k]))));
+    }
   }
 
  private:
+  void look_for_mask(std::span<float const> g, floats const& p,
+                     std::vector<std::size_t> const& used) {
+    auto const& energy = sketch_[r_];
+    if (witness_) {
+      auto const [i, j] = *witness_;
+      if (g[at(i, j)] == 0 && energy[j] != 0 && std::ranges::count(used, i) == 1) return;
+      refuted_ += g[at(i, j)] == 0 ? 0 : 1;
+      witness_.reset();
+    }
+    std::uint64_t largest = 0;
+    for (auto const i : refuted_ < 3 ? used : std::vector<std::size_t>{}) {
+      auto zeros = energy;
+      for (std::size_t j = 0; j < n_; ++j) zeros[j] = g[at(i, j)] == 0 ? energy[j] : 0;
+      auto const best = std::ranges::max_element(zeros);
+      double row = 0;
+      for (double const x : std::span(p).subspan(i * r_, r_)) row += x * x;
+      auto const size = std::bit_cast<std::uint64_t>(row * double{*best}) >> 41 | 1;
+      if (*best == 0 || size < largest) continue;
+      largest = size;
+      witness_ = {i, best - zeros.begin()};
+    }
+  }
+  //! Returns Adam's step along each direction, for a unit gradient along it, if gradients keep
+  //! these fractions of the directions.
+  [[nodiscard]] std::vector<double> adam_steps(double mean, std::vector<double> const& kept) const {
+    auto squares = u_;
+    floats scales(n_, narrow(std::max(mean, 0x1p-60)));
+    for (std::size_t k = 0; k < r_; ++k) {
+      auto const share = double{shares_[k]} * double{narrow(kept[k] * kept[k])};
+      double const excess = narrow(std::max(share - mean, 0.0));
+      for (std::size_t j = 0; j < n_; ++j) {
+        squares[k][j] *= u_[k][j];
+        scales[j] = narrow(double{scales[j]} + excess * double{squares[k][j]});
+      }
+    }
+    for (auto& x : scales) x = narrow(1 / std::sqrt(double{x}));
+    std::vector<double> steps(r_);
+    std::ranges::transform(squares, steps.begin(), [&](auto const& s) { return dot(s, scales); });
+    return steps;
+  }
   [[nodiscard]] double faded(double k) const {
     double power = 1;
     for (int part = 256, left = strength_; left > 0; part /= 2, k = std::sqrt(k)) {
@@ -165,18 +211,15 @@ class reference_matrix {
     return power;
   }
   [[nodiscard]] double useful_boost() const {
-    auto const least = faded(std::ranges::min(kept_));
-    return bound(least) / unboosted(least);
+    double most = 1;
+    for (std::size_t k = 0; k < r_; ++k) most = std::max(most, bounds_[k] / unboosted(kept_[k]));
+    return most;
   }
   [[nodiscard]] double unboosted(double k) const {
     return std::min(rows_, n_) >= 32 ? std::sqrt(k * std::sqrt(k)) : k;
   }
-  [[nodiscard]] double boosted(double k) const {
-    if (boost_ == 1) return unboosted(k);
-    return std::min(double{boost_} * double{narrow(unboosted(k))}, bound(k));
-  }
-  [[nodiscard]] double bound(double k) const {
-    return std::min(std::max(double{safe_} / 8, 1.0) / std::sqrt(k), 1 / k);
+  [[nodiscard]] double boosted(std::size_t k) const {
+    return std::min(double{boost_} * double{narrow(unboosted(kept_[k]))}, bounds_[k]);
   }
   static float bounded(double boost) { return narrow(std::clamp(boost, 1.0, 1024.0)); }
   [[nodiscard]] double rms(std::span<float const> weights) const {
@@ -269,10 +312,11 @@ class reference_matrix {
   bool fused_, transposed_;
   std::size_t used_rows_ = 0;
   floats shares_, next_shares_;
-  std::vector<double> kept_;
+  std::vector<double> kept_, bounds_;
+  std::optional<std::pair<std::size_t, std::size_t>> witness_;
   std::vector<floats> u_, next_, sketch_;
-  float boost_ = 1, safe_ = 1, peak_rate_ = 0;
-  int updates_ = 0, strength_ = 0;
+  float boost_ = 1, peak_rate_ = 0;
+  int updates_ = 0, strength_ = 0, refuted_ = 0;
   floats drift_ = floats(rows_ * r_), last_drift_ = drift_;
 };
 

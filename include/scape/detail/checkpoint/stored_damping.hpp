@@ -107,7 +107,7 @@ class stored_damping {
       return static_cast<std::int64_t>(drift.size() / 2 / sizeof(float));
     }
     [[nodiscard]] std::int64_t sketch_floats(damped_matrix const& m) const noexcept {
-      return record == short_record ? m.shape().used_rows_offset() : m.shape().sketch_floats();
+      return record == short_record ? m.shape().support_offset() : m.shape().sketch_floats();
     }
   };
 
@@ -154,11 +154,11 @@ class stored_damping {
                  is_finite(m.decay_factor));
     if (from.record != sizeof(damped_matrix)) return;
     auto const is_magnitude = [](float x) { return bit_cast<std::uint32_t>(x) <= infinity_bits; };
-    auto const [factor, peak_rate, updates, fade, safe] = m.boost;
+    auto const [factor, peak_rate, updates, fade, padding] = m.boost;
     expect_sound(within(m.rows, longest / max_damping) &&
                  within(m.projections, from.window_floats() - m.rows * m.directions) &&
                  is_magnitude(m.rate) && is_magnitude(peak_rate) && is_magnitude(factor) &&
-                 factor >= 1 && factor <= boost_state::most && is_magnitude(safe) &&
+                 factor >= 1 && factor <= boost_state::most &&
                  within(updates, boost_state::window) &&
                  within(fade.withheld, damping_fade::whole));
   }

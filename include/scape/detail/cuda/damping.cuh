@@ -125,19 +125,6 @@ __device__ void sum_column(row_job<T> const& job, float scale, std::int64_t row,
   }
 }
 
-//! Counts the rows for which job.is_used() holds, and records the count in the sketch. All threads
-//! of one block must call it.
-template <class T>
-__device__ void count_used_rows(row_job<T> const& job) {
-  std::int64_t used = 0;
-#pragma unroll 1
-  for (std::int64_t first = 0; first < job.rows; first += blockDim.x) {
-    auto const row = first + threadIdx.x;
-    used += __syncthreads_count(row < job.rows && job.is_used(row));
-  }
-  if (threadIdx.x == 0) job.note_used_rows(used);
-}
-
 //! Adds matrices' rows to their sketches. A block handles 32 columns and one group of directions.
 //! Each warp first sums its own rows. Warp s then adds up the s-th sum of all warps in a fixed
 //! order.
@@ -169,7 +156,6 @@ __global__ void __launch_bounds__(sketch_warps* warp_size)
     __syncthreads();
   }
   if (writes) sketch[k * job.shape.columns + j] = total;
-  if (own.block == 0 && first == 0) count_used_rows(job);
 }
 
 //! Runs the loops and sums of update/damping_basis.hpp with all threads of a block.
@@ -184,14 +170,25 @@ struct block_team {
   }
   template <class F>
   [[nodiscard]] __device__ double sum(std::int64_t n, F const& f) const {
+    return reduce(n, f, [](double a, double b) { return a + b; });
+  }
+  template <class F>
+  [[nodiscard]] __device__ double largest(std::int64_t n, F const& f) const {
+    return reduce(n, f, [](double a, double b) { return larger(a, b); });
+  }
+
+ private:
+  template <class F, class Combine>
+  [[nodiscard]] __device__ double reduce(std::int64_t n, F const& f, Combine combine) const {
     double own = 0;
-    each(n, [&](std::int64_t j) { own += f(j); });
+    each(n, [&](std::int64_t j) { own = combine(own, f(j)); });
     __syncthreads();  // wait until all threads have read the previous call's result
     lanes[threadIdx.x] = own;
 #pragma unroll 1
     for (unsigned half = sum_lanes / 2; half > 0; half /= 2) {
       __syncthreads();
-      if (threadIdx.x < half) lanes[threadIdx.x] += lanes[threadIdx.x + half];
+      if (threadIdx.x < half)
+        lanes[threadIdx.x] = combine(lanes[threadIdx.x], lanes[threadIdx.x + half]);
     }
     __syncthreads();
     return lanes[0];
@@ -202,6 +199,16 @@ template <class Job>
 __global__ void __launch_bounds__(sum_lanes) visit_bases(Job job) {
   __shared__ double lanes[sum_lanes];
   job(block_team{lanes}, blockIdx.x);
+}
+
+//! Runs a support_job on one matrix per block.
+template <class T>
+__global__ void __launch_bounds__(sum_lanes)
+    find_supports(tensor_batch<row_job<T>> const __grid_constant__ batch,
+                  row_pass const __grid_constant__ pass) {
+  __shared__ double lanes[sum_lanes];
+  auto const& job = batch.entries[blockIdx.x];
+  if (!pass.verdict(job).dropped) support_job<T>{job}(block_team{lanes});
 }
 
 }  // namespace cuda
@@ -215,7 +222,7 @@ void damp_rows(caller who, cuda_context const& ctx, std::span<row_job<T> const> 
                                                    pass);
 }
 
-//! Adds the rows of up to batch_tensors matrices to their sketches in one launch.
+//! Adds the rows of up to batch_tensors matrices to their sketches.
 template <class T>
 void add_to_sketches(caller who, cuda_context const& ctx, std::span<row_job<T> const> jobs,
                      row_pass const& pass) {
@@ -227,6 +234,8 @@ void add_to_sketches(caller who, cuda_context const& ctx, std::span<row_job<T> c
   }
   cuda::launch(who, ctx, cuda::sketch_matrices<T>, {batch.blocks(), static_cast<unsigned>(groups)},
                cuda::sketch_warps * cuda::warp_size, batch, pass);
+  cuda::launch(who, ctx, cuda::find_supports<T>, static_cast<unsigned>(batch.count), sum_lanes,
+               batch, pass);
 }
 
 template <class Job>

@@ -293,6 +293,31 @@ void damp_rows(caller, host_context const& ctx, std::span<row_job<T> const> jobs
   }
 }
 
+//! Runs the loops of update/damping_basis.hpp on one thread. It sums in the same order as CUDA's
+//! block_team.
+struct serial_team {
+  SCAPE_HOST_DEVICE static void synchronize() noexcept {}
+  template <class F>
+  SCAPE_HOST_DEVICE void each(std::int64_t n, F const& f) const {
+    for (std::int64_t j = 0; j < n; ++j) f(j);
+  }
+  template <class F>
+  [[nodiscard]] SCAPE_HOST_DEVICE double sum(std::int64_t n, F const& f) const {
+    double lanes[sum_lanes] = {};
+    for (std::int64_t j = 0; j < n; ++j) lanes[j % sum_lanes] += f(j);
+    for (int half = sum_lanes / 2; half > 0; half /= 2) {
+      for (int l = 0; l < half; ++l) lanes[l] += lanes[l + half];
+    }
+    return lanes[0];
+  }
+  template <class F>
+  [[nodiscard]] SCAPE_HOST_DEVICE double largest(std::int64_t n, F const& f) const {
+    double most = 0;
+    for (std::int64_t j = 0; j < n; ++j) most = larger(most, f(j));
+    return most;
+  }
+};
+
 inline constexpr std::int64_t sketch_columns = 160;
 static_assert(sketch_rows <= max_damping, "tile_factors has one for each");
 
@@ -357,30 +382,9 @@ void add_to_sketches(caller, host_context const& ctx, std::span<row_job<T> const
           sketch_block(job, verdict.coefficient, row, j, std::min(last - j, sketch_columns));
       }
     });
-    std::int64_t used = 0;
-    for (std::int64_t row = 0; row < job.rows; ++row) used += job.is_used(row) ? 1 : 0;
-    job.note_used_rows(used);
+    support_job<T>{job}(serial_team{});
   }
 }
-
-//! Runs the loops of update/damping_basis.hpp on one thread. It sums in the same order as CUDA's
-//! block_team.
-struct serial_team {
-  SCAPE_HOST_DEVICE static void synchronize() noexcept {}
-  template <class F>
-  SCAPE_HOST_DEVICE void each(std::int64_t n, F const& f) const {
-    for (std::int64_t j = 0; j < n; ++j) f(j);
-  }
-  template <class F>
-  [[nodiscard]] SCAPE_HOST_DEVICE double sum(std::int64_t n, F const& f) const {
-    double lanes[sum_lanes] = {};
-    for (std::int64_t j = 0; j < n; ++j) lanes[j % sum_lanes] += f(j);
-    for (int half = sum_lanes / 2; half > 0; half /= 2) {
-      for (int l = 0; l < half; ++l) lanes[l] += lanes[l + half];
-    }
-    return lanes[0];
-  }
-};
 
 template <class Job>
 SCAPE_NOINLINE void for_each_basis(caller, host_context const&, std::int64_t matrices,

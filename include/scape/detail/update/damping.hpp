@@ -32,8 +32,8 @@ inline constexpr int projection_lanes = 16, sketch_rows = 32, segment_columns = 
 inline constexpr int direction_group = 8;
 
 //! The memory layout of a damping basis, in floats. It holds one zero-padded row per direction,
-//! then the shrink factors for gradients, then those for weight updates, and finally a
-//! transposed copy of the directions: see by_column().
+//! then the shrink factors for gradients, those for weight updates, the bounds of
+//! the latter, and finally a transposed copy of the directions: see by_column().
 struct basis_shape {
   static constexpr int column_unit = 32;
   int columns, directions;
@@ -48,23 +48,25 @@ struct basis_shape {
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t shrinks() const noexcept {
     return ((directions + 1) & -2) * stride();
   }
+  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t bounds() const noexcept {
+    return shrinks() + std::int64_t{2} * max_damping;
+  }
   //! Returns the offset of the transposed copy of the direction_group directions that start at
   //! `first`. The copy stores their values for one column next to each other.
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t by_column(std::int64_t first) const noexcept {
-    return shrinks() + std::int64_t{2} * max_damping + first * columns;
+    return bounds() + max_damping + first * columns;
   }
   [[nodiscard]] std::int64_t floats() const noexcept {
     return by_column((directions + direction_group - 1) & -direction_group);
   }
   [[nodiscard]] int segments() const noexcept { return (columns - 1) / segment_columns + 1; }
-  //! Returns the offset of a sketch's last float, which is the largest number of nonzero rows in
-  //! any observed gradient G. Before it, a sketch holds G^T G u for each direction u, and then the
-  //! diagonal of G^T G.
-  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t used_rows_offset() const noexcept {
+  //! Returns the offset of a sketch's last float, which is a gradient_support. Before it, a sketch
+  //! holds G^T G u for the observed gradients G and each direction u, and the diagonal of G^T G.
+  [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t support_offset() const noexcept {
     return (std::int64_t{directions} + 1) * columns;
   }
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t sketch_floats() const noexcept {
-    return used_rows_offset() + 1;
+    return support_offset() + 1;
   }
 };
 
@@ -106,17 +108,6 @@ struct row_job {
   }
   [[nodiscard]] SCAPE_HOST_DEVICE float decay() const noexcept {
     return decay_factor == nullptr ? 1 : *decay_factor;
-  }
-  //! Whether a row of the gradient is nonzero, judged only by its first element and its first
-  //! projection. The projections must have been written.
-  [[nodiscard]] SCAPE_HOST_DEVICE bool is_used(std::int64_t row) const noexcept {
-    return projections[row * shape.directions] != 0 ||
-           static_cast<float>(values[element(row, 0)]) != 0;
-  }
-  //! Updates the sketch's maximum number of nonzero gradient rows with `count`.
-  SCAPE_HOST_DEVICE void note_used_rows(std::int64_t count) const noexcept {
-    auto& most = reinterpret_cast<float*>(out)[shape.used_rows_offset()];
-    if (most < static_cast<float>(count)) most = static_cast<float>(count);
   }
 };
 

@@ -7,8 +7,9 @@
 //! matrix's observer, estimates it from a sketch, which sums G^T G U for the current basis U.
 //!
 //! A Team is the group of threads that runs a function. team.each(n, f) calls f(j) for all j < n,
-//! and team.sum(n, f) adds the resulting doubles over sum_lanes lanes, as norm.hpp defines. The
-//! same thread always handles the same index j. team.sum() and team.synchronize() are barriers.
+//! and team.sum(n, f) adds the resulting doubles over sum_lanes lanes, as norm.hpp defines.
+//! team.largest(n, f) returns their maximum, or 0. The same thread always handles the same index j.
+//! team.sum(), team.largest() and team.synchronize() are barriers.
 
 #include <algorithm>
 #include <bit>
@@ -16,7 +17,8 @@
 #include <cstddef>
 #include <cstdint>
 
-#include <scape/detail/update/damped_matrix.hpp>
+#include <scape/detail/update/damping_strength.hpp>
+#include <scape/detail/update/gradient_support.hpp>
 #include <scape/detail/update/norm.hpp>
 
 namespace scape::detail {
@@ -85,8 +87,6 @@ struct basis_job {
  private:
   //! Each estimate mixes in the pseudo-random initial basis with this weight, to ensure full rank.
   static constexpr double admixture = 0x1p-21;
-  //! A matrix is a lookup table if at most this fraction of its rows has a gradient.
-  static constexpr double table_share = 0.25;
 
   template <class Team>
   SCAPE_HOST_DEVICE bool is_new(Team const& team, damped_matrix const& m) const {
@@ -114,24 +114,34 @@ struct basis_job {
         return exact_product(u[j], u[j]);
       });
       auto const unit = static_cast<float>(square > 0 ? 1 / std::sqrt(square) : 0);
-      auto const within = k % direction_group;
-      auto* const by_column = bases + m.basis + m.shape().by_column(k - within) + within;
-      team.each(m.columns, [&](std::int64_t j) { by_column[j * direction_group] = u[j] *= unit; });
+      team.each(m.columns, [&](std::int64_t j) { u[j] *= unit; });
     }
-    damping_strength(m, from).write_shrinks(team, m.boost, bases);
+    auto* const basis = bases + m.basis;
+    damping_strength const strength(m, from, bases);
+    strength.write_bounds(team, /*scales=*/basis + m.shape().by_column(0));
+    strength.write_shrinks(team, m.boost.factor);
+    for (std::int64_t first = 0; first < m.directions; first += direction_group) {
+      team.each(m.columns, [&](std::int64_t j) {
+        auto* const to = basis + m.shape().by_column(first) + j * direction_group;
+        for (auto k = first; k < first + direction_group; ++k)
+          to[k - first] = k < m.directions ? basis[k * m.shape().stride() + j] : 0;
+      });
+    }
   }
 
+  [[nodiscard]] SCAPE_HOST_DEVICE float& support_of(damped_matrix const& m) const noexcept {
+    return sketches[m.sketch + m.shape().support_offset()];
+  }
   //! Returns how many directions may be damped, given the numbers of rows and columns that had a
-  //! nonzero gradient. Returns 0 for a lookup table such as an embedding, where few rows have a
-  //! gradient in any step, because its leading directions are what it must learn.
+  //! nonzero gradient.
   template <class Team>
   SCAPE_HOST_DEVICE std::int64_t most_directions(Team const& team, damped_matrix const& m) const {
     auto const* const energy = sketches + m.sketch + m.directions * m.columns;
-    auto const rows = static_cast<double>(sketches[m.sketch + m.shape().used_rows_offset()]);
+    gradient_support const rows{support_of(m)};
     auto const columns =
         team.sum(m.columns, [&](std::int64_t j) { return energy[j] == 0 ? 0.0 : 1.0; });
-    if (rows <= table_share * static_cast<double>(m.rows)) return 0;
-    return static_cast<std::int64_t>(rows < columns ? rows : columns) / rank_per_direction;
+    if (!rows.allows_damping(m.rows)) return 0;
+    return static_cast<std::int64_t>(smaller(double{rows.value}, columns)) / rank_per_direction;
   }
 
   //! Estimates a new basis by one step of subspace iteration on the mean of the last estimate and
@@ -165,11 +175,14 @@ struct basis_job {
     clear_sketch(team, m);
   }
 
+  //! Only a witness of masked gradients outlives a refresh.
   template <class Team>
   SCAPE_HOST_DEVICE void clear_sketch(Team const& team, damped_matrix const& m) const {
     for (std::int64_t k = 0; k <= m.directions; ++k)
       team.each(m.columns, [&](std::int64_t j) { sketches[m.sketch + k * m.columns + j] = 0; });
-    team.each(1, [&](std::int64_t) { sketches[m.sketch + m.shape().used_rows_offset()] = 0; });
+    team.each(1, [&](std::int64_t) {
+      if (!gradient_support{support_of(m)}.has_witness()) support_of(m) = 0;
+    });
   }
 
   //! Orthonormalizes row k against the earlier rows by modified Gram-Schmidt. Returns the row's

@@ -7,8 +7,9 @@
 //! Damping a weight update prevents overshooting. At a learning rate that is too low to overshoot,
 //! it would only slow the run. So b starts from the ratio of the weights' scale to the rate, and
 //! then follows the drift of the updates: it grows while they keep their course from one window of
-//! steps to the next, and shrinks while they are noise or oscillate. docs/damping.md has the rule.
-//! While damping fades in, the drift says nothing yet, so b follows only that ratio.
+//! steps to the next, and shrinks while they are noise or oscillate. docs/update.md has the rule.
+//! While damping fades in, the drift says nothing yet, so b follows only that ratio. Whatever b is,
+//! damping_strength.hpp bounds each direction.
 //!
 //! Every rank computes b from the weights and their updates, which are the same on all ranks, with
 //! correctly rounded operations in a fixed order. So b needs no message. damping_basis.hpp
@@ -18,7 +19,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include <scape/detail/update/damped_matrix.hpp>
+#include <scape/detail/update/damping_strength.hpp>
 #include <scape/detail/update/norm.hpp>
 
 namespace scape::detail {
@@ -41,26 +42,19 @@ struct boost_job {
   SCAPE_HOST_DEVICE void operator()(Team const& team, std::int64_t number) const {
     auto const m = matrices[number];
     if ((skip != nullptr && *skip) || m.directions == 0 || m.rate == 0) return;
-    damping_strength const strength(m, {current, m});
+    damping_strength const strength(m, {current, m}, bases);
     auto next = m.boost;
     bool const is_first = next.peak_rate == 0, rises = m.rate > next.peak_rate;
     bool const ends_window = next.updates == boost_state::window;
     bool const fades = next.fade.is_under_way();
     bool const estimates = is_first || ends_window || fades || (rises && next.factor > 1);
     auto const safe = estimates ? safe_boost(team, m) : 0;
-    if (estimates) next.safe = bounded(safe);
-    if (rises) next.factor = is_first ? next.safe : at_higher_rate(next, m.rate);
+    if (rises) next.factor = is_first ? bounded(safe) : at_higher_rate(next, m.rate, safe);
     if (rises || ends_window) next.peak_rate = m.rate;
     if (ends_window) next.factor = after_window(team, m, next, strength, /*may_grow=*/!rises);
-    if (fades) {
-      // As in after_window(), the boost must not undo a warm-up of the rate.
-      auto const most = rises ? strength.neutral_boost(next) : strength.useful_boost(next);
-      next.factor = bounded(smaller(fade_room * safe, most));
-    }
+    if (fades) next.factor = bounded(smaller(fade_room * safe, strength.useful_boost()));
     next.updates = static_cast<std::int16_t>(ends_window ? 1 : next.updates + 1);
-    if (next.factor != m.boost.factor || next.safe != m.boost.safe) {
-      strength.write_shrinks(team, next, bases);
-    }
+    if (next.factor != m.boost.factor) strength.write_shrinks(team, next.factor);
     team.synchronize();  // All threads must have read the old state.
     team.each(1, [&](std::int64_t) { matrices[number].boost = next; });
   }
@@ -78,7 +72,6 @@ struct boost_job {
   //! A weight of this magnitude, such as a masked score of -1e4, says nothing about the others.
   static constexpr float huge_weight = 16;
 
-  SCAPE_HOST_DEVICE static double smaller(double a, double b) noexcept { return a < b ? a : b; }
   SCAPE_HOST_DEVICE static float bounded(double boost) noexcept {
     return static_cast<float>(boost > 1 ? smaller(boost, double{boost_state::most}) : 1);
   }
@@ -106,10 +99,10 @@ struct boost_job {
 
   //! Returns the boost for a rate above the window's peak, as in a warm-up or after a restart. The
   //! boosted step does not grow with the rate, unless it stays safe.
-  SCAPE_HOST_DEVICE static float at_higher_rate(boost_state const& boost, float rate) noexcept {
+  SCAPE_HOST_DEVICE static float at_higher_rate(boost_state const& boost, float rate,
+                                                double safe) noexcept {
     auto const same_step = exact_product(boost.factor, boost.peak_rate) / static_cast<double>(rate);
-    auto const safe = smaller(double{boost.safe}, double{boost.factor});
-    return bounded(safe > same_step ? safe : same_step);
+    return bounded(larger(smaller(safe, double{boost.factor}), same_step));
   }
 
   //! Returns the cosine between the two drift sums, or no_cosine if they are zero or not finite.
@@ -163,7 +156,7 @@ struct boost_job {
     auto const square = base > 0 ? base * base : 0;
     auto const growth = smaller(square * square, may_grow ? most_growth : 1);
     auto const grown = static_cast<double>(boost.factor) * growth;
-    return bounded(smaller(grown, strength.useful_boost(boost)));
+    return bounded(smaller(grown, strength.useful_boost()));
   }
 };
 

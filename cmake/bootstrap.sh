@@ -1,8 +1,8 @@
 #!/bin/sh
 # SPDX-License-Identifier: Apache-2.0
 #
-#   sh cmake/bootstrap.sh demo    train with dense and sparse AdamW, write scape-demo/report.html
-#   sh cmake/bootstrap.sh demo --all   twice the steps, AdamS too, and builds the whole example train_gpt
+#   sh cmake/bootstrap.sh demo    train with dense and sparse AdamW on three seeds, write scape-demo/report.html
+#   sh cmake/bootstrap.sh demo --all   one seed, AdamS too, and builds the whole example train_gpt
 #   sh cmake/bootstrap.sh demo [--all] --resume    continue an interrupted demo from its checkpoints
 #   sh cmake/bootstrap.sh test    build and run the host tests, with MPI and Gloo where installed
 #   sh cmake/bootstrap.sh test-all     the same with the long ones, and with torch those of the package
@@ -84,7 +84,7 @@ build() {
   cmake --build "$@" --parallel "$jobs" || fail "the build in $1 failed"
 }
 
-# demo <program in build/demo/examples> <suite> <steps> [--resume]
+# demo <program in build/demo/examples> <suite> <seeds> [--resume]
 demo() {
   out=${SCAPE_OUT:-scape-demo}
   # shellcheck disable=SC2086
@@ -93,7 +93,7 @@ demo() {
     -DSCAPE_REQUIRE_DEPENDENCIES=ON
   build "$source/build/demo" --target "${1##*/}"
   say "training into $out"
-  "$source/build/demo/examples/$1" --suite "$2" --steps "$3" --out "$out" ${4:+"$4"} ||
+  "$source/build/demo/examples/$1" --suite "$2" --steps 2000 --seeds "$3" --out "$out" ${4:+"$4"} ||
     fail 'the training did not finish'
   [ -s "$out/report.html" ] || fail "the training left no $out/report.html"
   say "done: $(cd "$out" && pwd)/report.html"
@@ -151,8 +151,8 @@ export GLIBC_TUNABLES="glibc.malloc.hugetlb=1${GLIBC_TUNABLES:+:$GLIBC_TUNABLES}
 case $#:${1:-} in
   *:demo)
     case $* in
-      demo | 'demo --resume') demo train_gpt_quick quick 1000 "${2:-}" ;;
-      'demo --all' | 'demo --all --resume') demo train_gpt/train_gpt demo 2000 "${3:-}" ;;
+      demo | 'demo --resume') demo train_gpt_quick quick 3 "${2:-}" ;;
+      'demo --all' | 'demo --all --resume') demo train_gpt/train_gpt demo 1 "${3:-}" ;;
       *) fail 'usage: sh cmake/bootstrap.sh demo [--all] [--resume]' ;;
     esac
     ;;

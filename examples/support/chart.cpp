@@ -196,6 +196,7 @@ std::string figure_html(chart const& c) {
   for (auto const& s : c.curves) draw_curve(to, s, x, y);
   fmt::format_to(to, "</svg></svg>\n<p class=\"legend\">");
   for (auto const& s : c.curves) {
+    if (&s != &*std::ranges::find(c.curves, s.label, &series::label)) continue;
     fmt::format_to(to, R"html(<span style="--c:var(--series-{})">{}</span> )html", s.colour % 7,
                    escape_html(s.label));
   }

@@ -15,7 +15,7 @@ struct point {
 };
 
 struct series {
-  std::string label;
+  std::string label;  //!< The legend lists each label once.
   std::size_t colour = 0;
   std::vector<point> line = {};
   std::vector<point> dots = {};  //!< markers on top of the line, with their values as tooltips

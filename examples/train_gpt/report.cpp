@@ -46,7 +46,7 @@ double mean(std::vector<run_result> const& results, std::string const& name, F c
 // A row per name, against the dense run of the same rule.
 support::table make_table(std::vector<run_result> const& results) {
   support::table t{
-      "Runs",
+      results[0].seed == results.back().seed ? "Runs" : "Runs, as means over the seeds",
       {"run", "validation loss", "vs. dense", "mean bytes", "of dense", "last step", "of dense"},
       {}};
   auto const number = [](char const* format, double x) {
@@ -82,6 +82,45 @@ support::table make_csv(std::vector<run_result> const& results) {
                       fmt::format("{:016x}", r.weights_hash)});
   }
   return t;
+}
+
+// Has a row per run and seed, and a column per step at which the first run was evaluated.
+support::table make_seeds_table(std::vector<run_result> const& results) {
+  support::table t{"Validation loss by step", {"run", "seed"}, {}};
+  for (auto const& r : results) t.rows.push_back({r.name, fmt::format("{}", r.seed)});
+  for (auto const& evaluated : results[0].steps) {
+    if (!std::isfinite(evaluated.validation)) continue;
+    t.columns.push_back(fmt::format("{}", evaluated.step));
+    for (std::size_t i = 0; i < results.size(); ++i) {
+      auto const own = std::ranges::find(results[i].steps, evaluated.step, &step_record::step);
+      bool const has_loss = own != results[i].steps.end() && std::isfinite(own->validation);
+      t.rows[i].push_back(has_loss ? fmt::format("{:.4f}", own->validation) : "-");
+    }
+  }
+  return t;
+}
+
+// Draws every seed of one rule's runs. The runs of one name share a colour.
+std::string steps_chart_html(std::vector<run_result> const& results, bool adamw) {
+  support::chart c{
+      .title = adamw ? "AdamW: loss by step" : "AdamS: loss by step",
+      .x_label = "step",
+      .y_label = "nats per byte",
+      .note = "Lines: each seed's training loss, smoothed. Dots: loss on held-out text.",
+      .clip_start = true};
+  for (auto const& r : results) {
+    if (is_adamw(r) != adamw) continue;
+    auto const same = std::ranges::find(c.curves, r.name, &support::series::label);
+    support::series curve{r.name, same == c.curves.end() ? c.curves.size() : same->colour};
+    for (auto const& s : r.steps) {
+      auto const step = static_cast<double>(s.step);
+      curve.line.push_back({step, s.loss});
+      if (std::isfinite(s.validation)) curve.dots.push_back({step, s.validation});
+    }
+    curve.line = support::smooth(curve.line);
+    c.curves.push_back(std::move(curve));
+  }
+  return c.curves.empty() ? "" : figure_html(c);
 }
 
 // Of one rule's runs with the first seed.
@@ -143,16 +182,17 @@ std::vector<step_record> read_curve(std::filesystem::path const& path, std::int6
 std::string write_report(std::filesystem::path const& folder,
                          std::vector<run_result> const& results, std::string const& about,
                          std::string const& command) {
-  auto const table = make_table(results);
+  auto const table = make_table(results), seeds = make_seeds_table(results);
   support::write_atomically(folder / "summary.csv", csv(make_csv(results)));
   auto body = "<p>" + support::escape_html(about) + "</p>\n" + html(table) +
+              steps_chart_html(results, false) + steps_chart_html(results, true) + html(seeds) +
               chart_html(results, false) + chart_html(results, true);
   support::write_atomically(folder / "report.html",
                             html(support::page{.program = "train_gpt",
                                                .heading = "Dense and sparse sync of a small GPT",
                                                .body = std::move(body),
                                                .command = command}));
-  return text(table);
+  return results[0].seed == results.back().seed ? text(table) : text(seeds) + "\n" + text(table);
 }
 
 }  // namespace train_gpt

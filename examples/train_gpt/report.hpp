@@ -35,8 +35,8 @@ void write_curve(std::filesystem::path const& path, std::vector<step_record> con
 [[nodiscard]] std::vector<step_record> read_curve(std::filesystem::path const& path,
                                                   std::int64_t count);
 
-//! Writes summary.csv, a line per run, and report.html; returns the table of runs as text. `about`:
-//! what was trained. `command`: as typed.
+//! Writes summary.csv, a line per run, and report.html; returns the table of runs as text, and
+//! with several seeds also each one's losses. `about`: what was trained. `command`: as typed.
 std::string write_report(std::filesystem::path const& folder,
                          std::vector<run_result> const& results, std::string const& about,
                          std::string const& command);

@@ -82,6 +82,18 @@ for flags in demo 'demo --damping 0' quick 'quick --damping 8'; do
     fail "resumed demo $flags: other weights"
   grep -qxF "$(grep ' parameters\. ' whole_demo)" stdout || fail "resumed demo $flags: other recipe"
 done
+# The demo's three seeds are drawn and listed, and resume from any run.
+seeds="$small --steps 10 --suite quick --seeds 3 --checkpoint-every 5 --out seeds"
+"$program" $seeds > whole_seeds || fail "seeds"
+[ "$(grep -o 'class="curve"' seeds/report.html | wc -l)" -eq 8 ] || fail "seeds: 6 + 2 curves"
+[ "$(grep -o '>scape-adamw-10</span>' seeds/report.html | wc -l)" -eq 2 ] || fail "seeds: legends"
+last=$(awk -F, '$1 == "scape-adamw-10" && $2 == 3 { printf "%.4f", $5 }' seeds/summary.csv)
+grep -q "scape-adamw-10  *3 .* $last\$" whole_seeds || fail "seeds: the table of losses"
+cp seeds/summary.csv whole_seeds.csv
+rm -r seeds/scape-adamw-10-seed2/*.step-10.* seeds/*-seed3*
+"$program" $seeds --resume > /dev/null || fail "resumed seeds"
+[ "$(cut -d, -f5,8 seeds/summary.csv)" = "$(cut -d, -f5,8 whole_seeds.csv)" ] ||
+  fail "resumed seeds: other losses or weights"
 # No release has taken a preset for a suite.
 refuse '--preset requires --optimizer' $small --suite demo --preset literal --out out
 

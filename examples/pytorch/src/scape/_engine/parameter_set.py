@@ -315,7 +315,7 @@ class ParameterSet:
 
     def forget(self, i: int) -> None:
         """Resets all that parameter `i` has from earlier steps, except its damping basis. A matrix
-        that trains in turns also keeps its pending updates; see Turns.survives_reset()."""
+        that trains in turns also keeps its pending updates and its boost; see Turns."""
         engine = self.engine
         cleared = [engine.first_moment, engine.second_moment]
         weights = self.table.weight(i) if self.is_damped(i) else None
@@ -324,11 +324,11 @@ class ParameterSet:
             self.withheld.discard(i)
             self._drop_deferred(i)
             self.clear_residual(i)
+            engine.core.restart_boosts(*self._offsets[i : i + 2], engine.stream())
         for state, _ in self._owned(i):
             for values in cleared:
                 values[state] = 0
         engine.steps[i] = 0
-        engine.core.restart_boosts(*self._offsets[i : i + 2], engine.stream())
 
     def scale_quantization_error(self, group: int, factor: float) -> None:
         """Scales what the weights of a parameter group still lack of their earlier updates."""

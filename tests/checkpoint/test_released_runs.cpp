@@ -8,6 +8,7 @@
 
 #include <algorithm>
 #include <array>
+#include <atomic>
 #include <cmath>
 #include <cstddef>
 #include <cstdint>
@@ -78,6 +79,7 @@ struct problem {
   std::vector<std::size_t> totals{};
   int saved_at = 30, microbatches = 1;
   bool sharp = false;  //!< All rows pull one way, so a step without damping's bases goes too far.
+  bool boosted = false;
   bool totals_follow_delivery = false;
   float weight_decay = 0;
   //! Other shards or residuals than the release's select other masks.
@@ -278,6 +280,37 @@ void check_resumed(job& j, run const& r, fs::path const& directory, record const
   CHECK(l1_distance(got.later, want.later) < bound.later * l1_distance(want.delivered, want.later));
 }
 
+//! Returns the total magnitude of the ranks' residuals after the checkpoint's next step, unclipped.
+double next_residual(int ranks, problem const& p, run r, sparse_optimizer_options options,
+                     fs::path const& directory) {
+  std::atomic<double> total = 0;
+  options.max_norm = 0;
+  r.residual_format = wire::float32;
+  on_ranks(ranks, p, r, options, [&](job& j) {
+    checkpoint_directory(directory).load(j.opt.context(), j.opt, j.weights);
+    j.train(p.saved_at + 1);
+    j.opt.synchronize();
+    for (auto const& span : p.tensors) {
+      if (span.columns == 1) continue;
+      for (double const x :
+           j.opt.residual().subspan(detail::at(span.offset), detail::at(span.length)))
+        total += std::abs(x);
+    }
+  });
+  return total;
+}
+
+//! The next gradient is damped. An undamped optimizer shows what a loss of the bases does.
+void check_stored_bases(problem const& p, run const& r, sparse_optimizer_options const& options,
+                        fs::path const& directory) {
+  auto undamped = r;
+  undamped.damping = undamped.delay = 0;
+  for (int const ranks : {r.ranks, r.ranks + 1}) {
+    CHECK(3 * next_residual(ranks, p, r, options, directory) <
+          next_residual(ranks, p, undamped, options, directory));
+  }
+}
+
 //! Resumes each run on its own number of ranks and on one more, there also without the delay.
 void check_runs(problem const& p, sparse_optimizer_options const& options,
                 std::vector<run> const& runs) {
@@ -295,6 +328,7 @@ void check_runs(problem const& p, sparse_optimizer_options const& options,
     CHECK((want.saved != want.delivered) == (delays && !r.is("sums")));
     auto const resume = [&](job& j) { check_resumed(j, r, copy.path, want); };
     for (int const ranks : {r.ranks, r.ranks + 1}) on_ranks(ranks, p, r, options, resume);
+    if (p.boosted) check_stored_bases(p, r, options, copy.path);
     if (r.delay == 0 || p.sharp) continue;
     r.delay = 0;
     on_ranks(r.ranks + 1, p, r, options, resume);
@@ -309,7 +343,7 @@ std::vector<parameter_span> two_matrices_and_a_norm(int first, int second, int n
 }
 
 //! The problem since 0.6.0. At step 61, new bases are in flight, and momentum decays alike in all
-//! these releases. 0.7.0's boosts are 4 there, and grow within the later steps.
+//! these releases.
 problem steady_drift(std::vector<parameter_span> const& tensors) {
   return {.size = tensors.back().offset + tensors.back().length,
           .tensors = tensors,
@@ -320,6 +354,16 @@ problem steady_drift(std::vector<parameter_span> const& tensors) {
           .weight_decay = 0.1F,
           .same_masks = {0.02, 0.02, 0.02},
           .other_masks = {0.02, 0.3, 0.5}};
+}
+
+//! 0.7.0 and 0.8.0 boosted the sharp directions beyond today's bound, so their weights moved
+//! farther, and have up to this error. A lost basis shows in the residual instead.
+problem boosted(problem p, double error) {
+  p.boosted = true;
+  p.same_masks = {error, error, error};
+  p.other_masks = {error, std::max(error, p.other_masks.next),
+                   std::max(error, p.other_masks.later)};
+  return p;
 }
 
 //! No smaller matrix gets 8 directions.
@@ -334,36 +378,33 @@ TEST_CASE("runs of eb4fdb1 resume: the recipe, while damping fades in and with t
   auto const recipe = [](std::string const& name) {
     return run{.name = name, .damping = 8, .delay = 1, .damped_ramp_steps = 64};
   };
-  check_runs(square_matrix(45), {.max_norm = 1}, {recipe("eb4fdb1/cpp/warm-up")});
-  check_runs(square_matrix(93), {.max_norm = 1}, {recipe("eb4fdb1/cpp/recommended")});
+  check_runs(boosted(square_matrix(45), 0.85), {.max_norm = 1}, {recipe("eb4fdb1/cpp/warm-up")});
+  check_runs(boosted(square_matrix(93), 0.85), {.max_norm = 1},
+             {recipe("eb4fdb1/cpp/recommended")});
 }
 
 TEST_CASE("runs of d12e4ed and ded3a56 resume: the recommended settings, in formats 18 and 14") {
+  check_runs(boosted(square_matrix(61), 0.55), {.max_norm = 1},
+             {{.name = "d12e4ed/cpp/recommended", .damping = 8, .delay = 1}});
   check_runs(square_matrix(61), {.max_norm = 1},
-             {{.name = "d12e4ed/cpp/recommended", .damping = 8, .delay = 1},
-              {.name = "ded3a56/cpp/recommended", .damping = 8, .delay = 1}});
+             {{.name = "ded3a56/cpp/recommended", .damping = 8, .delay = 1}});
 }
 
 TEST_CASE("runs since ded3a56 resume: other matrices, in formats 19 to 21 and 15 to 17") {
-  auto const with_buckets = [](std::string const& name) {
-    return run{
-        .name = name, .residual_format = wire::bfloat16, .damping = 2, .delay = 1, .buckets = 2};
-  };
-  check_runs(
-      steady_drift(
-          {{.name = "stack", .offset = 0, .length = 240, .columns = 12, .rows = 10},
-           {.name = "transposed", .offset = 240, .length = 128, .columns = 8, .transposed = true},
-           {.name = "vector", .offset = 368, .length = 16, .columns = 1}}),
-      {.density = 0.25, .max_norm = 100},
-      {with_buckets("eb4fdb1/cpp/buckets"),
-       {.name = "eb4fdb1/cpp/mean", .damping = 2, .delay = 1},
-       {.name = "eb4fdb1/cpp/failed", .damping = 2},
-       with_buckets("d12e4ed/cpp/buckets"),
-       {.name = "d12e4ed/cpp/mean", .damping = 2, .delay = 1},
-       {.name = "d12e4ed/cpp/failed", .damping = 2},
-       with_buckets("ded3a56/cpp/buckets"),
-       {.name = "ded3a56/cpp/mean", .damping = 2, .delay = 1},
-       {.name = "ded3a56/cpp/failed", .damping = 2}});
+  auto const p = steady_drift(
+      {{.name = "stack", .offset = 0, .length = 240, .columns = 12, .rows = 10},
+       {.name = "transposed", .offset = 240, .length = 128, .columns = 8, .transposed = true},
+       {.name = "vector", .offset = 368, .length = 16, .columns = 1}});
+  for (std::string const release : {"eb4fdb1", "d12e4ed", "ded3a56"}) {
+    check_runs(release == "ded3a56" ? p : boosted(p, 0.35), {.density = 0.25, .max_norm = 100},
+               {{.name = release + "/cpp/buckets",
+                 .residual_format = wire::bfloat16,
+                 .damping = 2,
+                 .delay = 1,
+                 .buckets = 2},
+                {.name = release + "/cpp/mean", .damping = 2, .delay = 1},
+                {.name = release + "/cpp/failed", .damping = 2}});
+  }
 }
 
 TEST_CASE("runs of 6083d4c resume: damping and updates in flight, in formats 10 to 13") {

@@ -194,23 +194,23 @@ def test_the_default_damps_only_where_a_call_would_raise(ranks):
 
 
 def switch(options):
-    """Only without damping does an element without a gradient stay."""
+    """All gradients share one direction, along which a damped matrix moves at half the pace."""
     torch.manual_seed(0)
-    model, mask = nn.ParameterList([*torch.zeros(3, 16, 16)]), torch.rand(16, 16) < 0.5
+    model = nn.ParameterList([*torch.zeros(3, 16, 16)])
     groups = [{"params": [p]} for p in model]
     groups[1]["damping"] = 0
     optimizer = ours(model, options, groups, delay=1)
 
     def loss(net, step):
         gradient = torch.randn(16, 16) + 3 + dist.get_rank()
-        return sum((p * mask * gradient).sum() for p in net[: 2 + (step > 3)])
+        return sum((p * gradient).sum() for p in net[: 2 + (step > 3)])
 
     with no_warning():
         train(model, optimizer, 4, loss)
         optimizer.param_groups[2]["damping"] = 0
         train(model, optimizer, range(4, 20), loss)
-    assert [bool(p[~mask].any()) for p in model] == [True, False, False]
-    assert all(p.any() for p in model) and equal_on_all_ranks(model)
+    damped, *others = (-float(p.detach().mean()) for p in model)
+    assert 0 < 2 * damped < min(others) and equal_on_all_ranks(model)
     optimizer.param_groups[0]["damping"] = 4
     with one_warning("only switch damping off"):
         train(model, optimizer, 1, loss)

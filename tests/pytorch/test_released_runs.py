@@ -50,8 +50,7 @@ class Problem:
 
 SPARSE = {"lr": 5e-3, "density": 0.25, "ramp_steps": 8}
 OVERLAP = {"overlap_backward": True, "buckets": 2}
-# At step 61, new bases are in flight, and momentum decays alike in 0.6.0 and later releases. From
-# 0.7.0 on the boosts are 4 there, and grow within the later steps.
+# At step 61, new bases are in flight, and momentum decays alike in 0.6.0 and later releases.
 RECOMMENDED = Problem(
     {"weight": (32, 32), "bias": (32,)},  # No smaller matrix gets 8 directions.
     {"lr": 2e-3, "weight_decay": 0.1, "damping": 8, "delay": 1, "max_grad_norm": 1},
@@ -60,18 +59,23 @@ RECOMMENDED = Problem(
     same_masks=(0.02, 0.02, 0.02),
     other_masks=(0.02, 0.25, 0.4),
 )
+# 0.7.0 and 0.8.0 boosted the sharp directions beyond today's bound, so their weights moved farther.
+# Frozen weights would have an error of 1, and a lost basis shows in the residual.
+BOOSTED = replace(RECOMMENDED, same_masks=(0.55, 0.55, 0.55), other_masks=(0.55, 0.55, 0.55))
 # The recipe's warm-up ends, and its delay begins, in step 64.
 RECIPE = replace(
     RECOMMENDED,
     options={"lr": 2e-3, "weight_decay": 0.1, "recipe": "recommended", "max_grad_norm": 1},
     saved_at=93,
-    other_masks=(0.02, 0.4, 0.4),
+    same_masks=(0.85, 0.85, 0.85),
+    other_masks=(0.85, 0.85, 0.85),
 )
 MATRICES = replace(
     RECOMMENDED,
     shapes={"transposed.weight": (12, 16), "conv": (8, 2, 3, 3), "experts": (2, 4, 33)},
     options={"lr": 2e-3, "weight_decay": 0.1, "density": 0.25, "damping": 2},
 )
+BOOSTED_MATRICES = replace(MATRICES, same_masks=(0.35, 0.35, 0.35), other_masks=(0.35, 0.35, 0.4))
 # 0.5.0 damped by another rule. A matrix without its basis has errors above 0.5, 1.2 and 2.6.
 DAMPED = Problem(
     {
@@ -108,18 +112,14 @@ BY_RANK = Problem(
 # Each row has the problem, the numbers of ranks that resume it (the release's first), and options.
 RUNS = {
     "eb4fdb1/pytorch/recommended": (RECIPE, (2, 1), {}),
-    "eb4fdb1/pytorch/warm-up": (
-        replace(RECOMMENDED, options=RECIPE.options, saved_at=45),
-        (2, 1),
-        {},
-    ),
-    "eb4fdb1/pytorch/buckets": (MATRICES, (2, 1), {**OVERLAP, "delay": 1}),
-    "eb4fdb1/pytorch/mean": (MATRICES, (2, 1), {"save_mean_residual": True, "delay": 1}),
-    "eb4fdb1/pytorch/failed": (MATRICES, (2, 1), {}),
-    "d12e4ed/pytorch/recommended": (RECOMMENDED, (2, 1), {}),
-    "d12e4ed/pytorch/buckets": (MATRICES, (2, 1), {**OVERLAP, "delay": 1}),
-    "d12e4ed/pytorch/mean": (MATRICES, (2, 1), {"save_mean_residual": True, "delay": 1}),
-    "d12e4ed/pytorch/failed": (MATRICES, (2, 1), {}),
+    "eb4fdb1/pytorch/warm-up": (replace(RECIPE, saved_at=45), (2, 1), {}),
+    "eb4fdb1/pytorch/buckets": (BOOSTED_MATRICES, (2, 1), {**OVERLAP, "delay": 1}),
+    "eb4fdb1/pytorch/mean": (BOOSTED_MATRICES, (2, 1), {"save_mean_residual": True, "delay": 1}),
+    "eb4fdb1/pytorch/failed": (BOOSTED_MATRICES, (2, 1), {}),
+    "d12e4ed/pytorch/recommended": (BOOSTED, (2, 1), {}),
+    "d12e4ed/pytorch/buckets": (BOOSTED_MATRICES, (2, 1), {**OVERLAP, "delay": 1}),
+    "d12e4ed/pytorch/mean": (BOOSTED_MATRICES, (2, 1), {"save_mean_residual": True, "delay": 1}),
+    "d12e4ed/pytorch/failed": (BOOSTED_MATRICES, (2, 1), {}),
     "ded3a56/pytorch/recommended": (RECOMMENDED, (2, 1), {}),
     "ded3a56/pytorch/buckets": (MATRICES, (2, 1), {**OVERLAP, "delay": 1}),
     "ded3a56/pytorch/mean": (MATRICES, (2, 1), {"save_mean_residual": True, "delay": 1}),
@@ -292,6 +292,27 @@ def resume(names: list[str], source: str) -> None:
         expect(job, released.read_record(name))
 
 
+def residual_growth(name: str, source: str, **options) -> float:
+    """Returns the factor by which the next gradient raises the matrices' total residual."""
+
+    def total() -> float:
+        residuals = (x for (_, kind), x in by_tensor(job.optimizer).items() if kind == "residual")
+        return abs(flat(x for x in residuals if x.numel() > 32)).sum()
+
+    job = Job(name, max_grad_norm=None, **options)
+    job.load(source)
+    before = total()
+    job.train(range(job.problem.saved_at, job.problem.saved_at + 1))
+    return total() / before
+
+
+def expect_stored_bases(names: list[str], source: str) -> None:
+    """The next gradient is damped. An undamped optimizer shows what a loss of the bases does."""
+    for name in names:
+        lost = residual_growth(name, source, damping=0, ramp_steps=0, delay=0)
+        assert residual_growth(name, source) < lost / 4, name
+
+
 SOURCES = "dcp", "consolidated.pt", "rank-*.pt"
 
 
@@ -316,3 +337,6 @@ def test_released_runs_resume(ranks, source):
     assert names
     for count in {count for name in names for count in RUNS[name][1]}:
         ranks(count, resume, [name for name in names if count in RUNS[name][1]], source)
+    boosted = [name for name in names if name.startswith(("eb4fdb1", "d12e4ed"))]
+    for count in 1, 2:
+        ranks(count, expect_stored_bases, boosted, source)

@@ -30,8 +30,8 @@ constexpr sparse_optimizer_options recommended = {.buckets = 2, .delay = 1, .dam
 //! The boost times the rate in the first step, for weights of magnitude 1.
 constexpr float safe_step = 0.3F / 8;
 
-layout one_matrix(int ranks) {
-  return end_to_end({{.name = "matrix", .length = elements, .columns = width}}, ranks);
+layout one_matrix(int ranks, std::int64_t columns = width) {
+  return end_to_end({{.name = "matrix", .length = elements, .columns = columns}}, ranks);
 }
 
 std::span<std::byte> damping_state(auto& r) {
@@ -61,8 +61,9 @@ std::vector<float> boost_state_of(auto& r) {
 struct matrix_run {
   host_trainer r;
 
-  explicit matrix_run(thread_communicator& comm, sparse_optimizer_options const& o = recommended)
-      : r(comm, one_matrix(comm.size()), o) {
+  explicit matrix_run(thread_communicator& comm, sparse_optimizer_options const& o = recommended,
+                      std::int64_t columns = width)
+      : r(comm, one_matrix(comm.size(), columns), o) {
     r.set_weights(std::vector(elements, 1.0F));
   }
   //! Returns the boost after `steps` more steps.
@@ -159,8 +160,8 @@ float update_factor(host_trainer& r) {
 
 TEST_CASE("even the largest stored boost moves a direction at half of AdamW's pace") {
   thread_backend::ranks(1, [](auto& comm) {
-    auto const highest = [&](decltype(&sharp_gradient) gradient) {
-      matrix_run run(comm);
+    auto const highest = [&](decltype(&sharp_gradient) gradient, std::int64_t columns = width) {
+      matrix_run run(comm, recommended, columns);
       run.boost_after(48, 1e-3F, gradient);
       auto& damper = *detail::internals::part_state(run.r.opt).damping;
       std::vector state(damper.state().begin(), damper.state().end());
@@ -172,6 +173,8 @@ TEST_CASE("even the largest stored boost moves a direction at half of AdamW's pa
     };
     // Adam's division by one column's scale undoes the damping of that column.
     CHECK(std::abs(highest(sharp_along<on_one_column>) - 0.5F) < 0.03F);
+    // A thin matrix, here of 16 columns, gets the whole pace.
+    CHECK(std::abs(highest(sharp_along<on_one_column>, 16) - 1) < 0.06F);
     // Here every column has 65 times the noise's energy, and damping keeps 1/32 of the direction.
     auto const pace = 32 * std::sqrt((1 + 3.0F / 64) / 65);
     CHECK(std::abs(highest(sharp_along<on_all_columns>) / pace - 0.5) < 0.03);

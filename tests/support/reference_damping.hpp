@@ -157,7 +157,7 @@ class reference_matrix {
     bounds_.clear();
     for (std::size_t k = 0; k < r_; ++k) {
       auto const pace = damped[k] > 0 ? plain[k] / (kept_[k] * damped[k]) : 1;
-      bounds_.push_back(narrow(std::max(pace / 2, unboosted(kept_[k]))));
+      bounds_.push_back(narrow(std::max(is_thin() ? pace : pace / 2, unboosted(kept_[k]))));
     }
   }
 
@@ -215,8 +215,9 @@ class reference_matrix {
     for (std::size_t k = 0; k < r_; ++k) most = std::max(most, bounds_[k] / unboosted(kept_[k]));
     return most;
   }
+  [[nodiscard]] bool is_thin() const { return std::min(rows_, n_) < 32; }
   [[nodiscard]] double unboosted(double k) const {
-    return std::min(rows_, n_) >= 32 ? std::sqrt(k * std::sqrt(k)) : k;
+    return is_thin() ? k : std::sqrt(k * std::sqrt(k));
   }
   [[nodiscard]] double boosted(std::size_t k) const {
     return std::min(double{boost_} * double{narrow(unboosted(kept_[k]))}, bounds_[k]);

@@ -49,6 +49,7 @@ class damping_strength {
       plain(j) = static_cast<float>(1 / std::sqrt(double{plain(j)}));
       damped(j) = static_cast<float>(1 / std::sqrt(double{damped(j)}));
     });
+    auto const bearable = is_thin() ? 1 : bearable_pace;
     for (std::int64_t k = 0; k < m_.directions; ++k) {
       auto const step = [&](auto const& scale) {
         return team.sum(m_.columns,
@@ -90,9 +91,13 @@ class damping_strength {
   //! This share keeps the scale of a column without gradients finite.
   static constexpr double least_energy = 0x1p-60;
   //! A sparse, delayed update bears this fraction of AdamW's pace. At the whole pace, pretrained
-  //! language models overshoot, mostly in the rows of rare tokens.
-  static constexpr double bearable = 0.5;
+  //! language models overshoot, mostly in the rows of rare tokens. A thin matrix gets the whole
+  //! pace, because most of what it learns lies in its damped directions.
+  static constexpr double bearable_pace = 0.5;
 
+  [[nodiscard]] SCAPE_HOST_DEVICE bool is_thin() const noexcept {
+    return m_.rows < thin_side || m_.columns < thin_side;
+  }
   [[nodiscard]] SCAPE_HOST_DEVICE double of_gradient(std::int64_t k) const noexcept {
     auto const share = static_cast<double>(message_.share(k));
     auto const ratio = share > mean_share_ ? std::sqrt(mean_share_ / share) : 1;
@@ -100,9 +105,8 @@ class damping_strength {
   }
   //! Returns the fraction of direction k that a weight update keeps at a boost of 1.
   [[nodiscard]] SCAPE_HOST_DEVICE double unboosted(std::int64_t k) const noexcept {
-    bool const is_thin = m_.rows < thin_side || m_.columns < thin_side;
     auto const kept = of_gradient(k);
-    return is_thin ? kept : std::sqrt(kept * std::sqrt(kept));
+    return is_thin() ? kept : std::sqrt(kept * std::sqrt(kept));
   }
   //! Returns how far direction k's share exceeds the mean, in a gradient that keeps `kept` of it.
   [[nodiscard]] SCAPE_HOST_DEVICE float excess(std::int64_t k, double kept) const noexcept {

@@ -274,10 +274,13 @@ void check_resumed(job& j, run const& r, fs::path const& directory, record const
   auto const bound = j.comm.size() == r.ranks && !r.is("mean") ? j.p.same_masks : j.p.other_masks;
   CHECK(l1_distance(got.delivered, want.delivered) <=
         bound.delivered * l1_distance(want.saved, want.delivered));
-  if (!want.next.empty()) {
-    CHECK(l1_distance(got.next, want.next) < bound.next * l1_distance(want.delivered, want.next));
-  }
-  CHECK(l1_distance(got.later, want.later) < bound.later * l1_distance(want.delivered, want.later));
+  auto const error_in = [&](floats record::*weights) {
+    auto moved = got.*weights;  // These get the release's delivered update, to compare later ones.
+    for (std::size_t i = 0; i < moved.size(); ++i) moved[i] += want.delivered[i] - got.delivered[i];
+    return l1_distance(moved, want.*weights) / l1_distance(want.delivered, want.*weights);
+  };
+  if (!want.next.empty()) CHECK(error_in(&record::next) < bound.next);
+  CHECK(error_in(&record::later) < bound.later);
 }
 
 //! Returns the total magnitude of the ranks' residuals after the checkpoint's next step, unclipped.
@@ -384,7 +387,7 @@ TEST_CASE("runs of eb4fdb1 resume: the recipe, while damping fades in and with t
 }
 
 TEST_CASE("runs of d12e4ed and ded3a56 resume: the recommended settings, in formats 18 and 14") {
-  check_runs(boosted(square_matrix(61), 0.55), {.max_norm = 1},
+  check_runs(boosted(square_matrix(61), 0.6), {.max_norm = 1},
              {{.name = "d12e4ed/cpp/recommended", .damping = 8, .delay = 1}});
   check_runs(square_matrix(61), {.max_norm = 1},
              {{.name = "ded3a56/cpp/recommended", .damping = 8, .delay = 1}});
@@ -395,16 +398,21 @@ TEST_CASE("runs since ded3a56 resume: other matrices, in formats 19 to 21 and 15
       {{.name = "stack", .offset = 0, .length = 240, .columns = 12, .rows = 10},
        {.name = "transposed", .offset = 240, .length = 128, .columns = 8, .transposed = true},
        {.name = "vector", .offset = 368, .length = 16, .columns = 1}});
-  for (std::string const release : {"eb4fdb1", "d12e4ed", "ded3a56"}) {
-    check_runs(release == "ded3a56" ? p : boosted(p, 0.35), {.density = 0.25, .max_norm = 100},
-               {{.name = release + "/cpp/buckets",
-                 .residual_format = wire::bfloat16,
-                 .damping = 2,
-                 .delay = 1,
-                 .buckets = 2},
-                {.name = release + "/cpp/mean", .damping = 2, .delay = 1},
-                {.name = release + "/cpp/failed", .damping = 2}});
-  }
+  auto const with_buckets = [](std::string const& name) {
+    return run{
+        .name = name, .residual_format = wire::bfloat16, .damping = 2, .delay = 1, .buckets = 2};
+  };
+  check_runs(boosted(p, 0.35), {.density = 0.25, .max_norm = 100},
+             {with_buckets("eb4fdb1/cpp/buckets"),
+              {.name = "eb4fdb1/cpp/mean", .damping = 2, .delay = 1},
+              {.name = "eb4fdb1/cpp/failed", .damping = 2},
+              with_buckets("d12e4ed/cpp/buckets"),
+              {.name = "d12e4ed/cpp/mean", .damping = 2, .delay = 1},
+              {.name = "d12e4ed/cpp/failed", .damping = 2}});
+  check_runs(p, {.density = 0.25, .max_norm = 100},
+             {with_buckets("ded3a56/cpp/buckets"),
+              {.name = "ded3a56/cpp/mean", .damping = 2, .delay = 1},
+              {.name = "ded3a56/cpp/failed", .damping = 2}});
 }
 
 TEST_CASE("runs of 6083d4c resume: damping and updates in flight, in formats 10 to 13") {

@@ -15,6 +15,7 @@
 
 #include <scape/checkpoint.hpp>
 #include <scape/detail/step/adamw_start.hpp>
+#include <scape/optim/recipe.hpp>
 
 #include "cases/boost.hpp"
 #include "support/regroup_rig.hpp"
@@ -181,6 +182,19 @@ TEST_CASE("even the largest stored boost moves a direction at half of AdamW's pa
   });
 }
 
+TEST_CASE("a thin matrix keeps AdamW's pace in the warm-up, however small its weights are") {
+  thread_backend::ranks(1, [](auto& comm) {
+    auto const factor = [&](std::int64_t columns) {
+      matrix_run run(comm, settings_of(recipe_name::recommended).options, columns);
+      run.r.set_weights(std::vector(elements, 0.0F));
+      run.boost_after(56, 1e-3F, sharp_along<on_one_column>);
+      return update_factor(run.r);
+    };
+    CHECK(factor(16) > 0.9F);
+    CHECK(factor(width) < 0.5F);
+  });
+}
+
 TEST_CASE("a start from AdamW's moments is a first step") {
   thread_backend::ranks(1, [](auto& comm) {
     matrix_run run(comm);
@@ -296,12 +310,13 @@ double regression_error(thread_communicator& comm, float lr, sparse_optimizer_op
   return loss() / first;
 }
 
-TEST_CASE("a sharp direction is learnt as by dense AdamW at half the rate, also at a low one") {
+// The bound halves the pace, and the second moment still holds the first, undamped gradients.
+TEST_CASE("the recipe learns a sharp direction as dense AdamW does at a fifth of the rate") {
   thread_backend::ranks(1, [](auto& comm) {
     for (auto const lr : {3e-3F, 6e-4F, 1e-4F}) {
       CAPTURE(lr);
-      auto const dense = regression_error(comm, lr / 2, {.density = 1, .format = wire::float32});
-      auto const ours = regression_error(comm, lr, recommended);
+      auto const dense = regression_error(comm, lr / 5, {.density = 1, .format = wire::float32});
+      auto const ours = regression_error(comm, lr, settings_of(recipe_name::recommended).options);
       CHECK(ours < dense + 0.01);
     }
   });

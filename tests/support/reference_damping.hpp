@@ -83,7 +83,7 @@ class reference_matrix {
       updates_ = 1;
     }
     if (rate > 0 && strength_ > 0 && strength_ < 256)
-      boost_ = bounded(std::min(5 * safe, useful_boost()));
+      boost_ = bounded(is_thin() ? useful_boost() : std::min(5 * safe, useful_boost()));
     std::ranges::transform(drift_, gains(after, before, true), drift_.begin(), std::plus{});
   }
 

@@ -52,7 +52,7 @@ struct boost_job {
     if (rises) next.factor = is_first ? bounded(safe) : at_higher_rate(next, m.rate, safe);
     if (rises || ends_window) next.peak_rate = m.rate;
     if (ends_window) next.factor = after_window(team, m, next, strength, /*may_grow=*/!rises);
-    if (fades) next.factor = bounded(smaller(fade_room * safe, strength.useful_boost()));
+    if (fades) next.factor = during_fade(strength, safe);
     next.updates = static_cast<std::int16_t>(ends_window ? 1 : next.updates + 1);
     if (next.factor != m.boost.factor) strength.write_shrinks(team, next.factor);
     team.synchronize();  // All threads must have read the old state.
@@ -95,6 +95,14 @@ struct boost_job {
   SCAPE_HOST_DEVICE double safe_boost(Team const& team, damped_matrix const& m) const {
     auto const step = static_cast<double>(m.rate) * std::sqrt(static_cast<double>(m.columns));
     return safe_step * weight_scale(team, m) / step;
+  }
+
+  //! The weights' scale says nothing about a LoRA factor, whose steps the other factor scales. So a
+  //! thin matrix stays at its bound.
+  SCAPE_HOST_DEVICE static float during_fade(damping_strength const& strength,
+                                             double safe) noexcept {
+    auto const useful = strength.useful_boost();
+    return bounded(strength.is_thin() ? useful : smaller(fade_room * safe, useful));
   }
 
   //! Returns the boost for a rate above the window's peak, as in a warm-up or after a restart. The

@@ -28,6 +28,10 @@ class damping_strength {
     mean_share_ = (others > 0 ? others : 0) / static_cast<double>(m.columns - m.directions);
   }
 
+  [[nodiscard]] SCAPE_HOST_DEVICE bool is_thin() const noexcept {
+    return m_.rows < thin_side || m_.columns < thin_side;
+  }
+
   //! Writes the bound of each direction's boosted update into the basis, whose directions must be
   //! decoded. `scales` is scratch memory, with two floats at each multiple of direction_group.
   template <class Team>
@@ -95,9 +99,6 @@ class damping_strength {
   //! pace, because most of what it learns lies in its damped directions.
   static constexpr double bearable_pace = 0.5;
 
-  [[nodiscard]] SCAPE_HOST_DEVICE bool is_thin() const noexcept {
-    return m_.rows < thin_side || m_.columns < thin_side;
-  }
   [[nodiscard]] SCAPE_HOST_DEVICE double of_gradient(std::int64_t k) const noexcept {
     auto const share = static_cast<double>(message_.share(k));
     auto const ratio = share > mean_share_ ? std::sqrt(mean_share_ / share) : 1;

@@ -195,6 +195,14 @@ TEST_CASE("a thin matrix keeps AdamW's pace in the warm-up, however small its we
   });
 }
 
+TEST_CASE("noise leaves a thin matrix at its bound") {
+  thread_backend::ranks(1, [](auto& comm) {
+    matrix_run run(comm, settings_of(recipe_name::recommended).options, 16);
+    run.boost_after(400, 1e-3F, sharp_along<on_one_column>);
+    CHECK(update_factor(run.r) > 0.5F);
+  });
+}
+
 TEST_CASE("a start from AdamW's moments is a first step") {
   thread_backend::ranks(1, [](auto& comm) {
     matrix_run run(comm);

@@ -254,7 +254,7 @@ class reference_matrix {
     if (all_now * all_before == 0) return;
     auto cosine = all_along / std::sqrt(all_now * all_before);
     if (sharpness > 0) cosine = std::min(cosine, cosines / sharpness);
-    auto const base = std::max(cosine + (1 - 0.45), 0.0);
+    auto const base = std::max(cosine + (is_thin() ? 1 : 1 - 0.45), 0.0);
     auto const grown = double{boost_} * std::min((base * base) * (base * base), most_growth);
     boost_ = bounded(std::min(grown, useful_boost()));
   }

@@ -174,7 +174,7 @@ struct block_team {
   }
   template <class F>
   [[nodiscard]] __device__ double largest(std::int64_t n, F const& f) const {
-    return reduce(n, f, [](double a, double b) { return larger(a, b); });
+    return reduce(n, f, [](double a, double b) { return detail::larger(a, b); });
   }
 
  private:

@@ -66,6 +66,9 @@ struct boost_job {
   static constexpr double fade_room = 5;
   //! The boost stays as it is at this cosine between two drift sums. Noise gives less.
   static constexpr double target_cosine = 0.45;
+  //! Most of what a thin matrix learns lies in its damped directions, so only oscillation, and not
+  //! noise, lowers its boost.
+  static constexpr double thin_target_cosine = 0;
   static constexpr double no_cosine = 2;    //!< No cosine has this value.
   static constexpr double most_growth = 2;  //!< per window
   static constexpr std::int64_t most_samples = 1024;
@@ -160,7 +163,7 @@ struct boost_job {
       drift[m.projections + i] = 0;
     });
     if (cosine == no_cosine) return boost.factor;
-    auto const base = cosine + (1 - target_cosine);
+    auto const base = cosine + (1 - (strength.is_thin() ? thin_target_cosine : target_cosine));
     auto const square = base > 0 ? base * base : 0;
     auto const growth = smaller(square * square, may_grow ? most_growth : 1);
     auto const grown = static_cast<double>(boost.factor) * growth;

@@ -68,6 +68,9 @@ def compare(
         device: the CPU, or one GPU, which all ranks share.
         progress: whether each run shows its progress on stderr.
 
+    Returns:
+        A `Comparison`. It prints as a table, and its method `plot` draws the losses.
+
     Raises:
         TypeError: if an argument or a function's result has the wrong type, or if a function
             captures what cannot be pickled, such as an open file.

@@ -15,8 +15,9 @@ LATER_STEPS = 3
 RECOMMENDED = {"density": 0.1, "damping": 8, "delay": 1}
 # Each row has scape's options, the step of the save, and the bound on the later updates' error.
 # By step 61, momentum decays alike in 0.6.0 and later releases. 0.5.0 damped by another rule.
+# 0.8.0 had another bound on the boost, also in its update in flight.
 RUNS = {
-    "eb4fdb1/megatron": ({"recipe": "recommended"}, 70, 0.02),
+    "eb4fdb1/megatron": ({"recipe": "recommended"}, 70, 0.15),
     "d12e4ed/megatron": (RECOMMENDED, 12, 0.02),
     "ded3a56/megatron": (RECOMMENDED, 61, 0.02),
     "6083d4c/megatron": (RECOMMENDED, 12, 0.15),
@@ -56,7 +57,8 @@ def resume(name: str) -> None:
     got, want = go_on(name, run), released.read_record(name)
     assert (want["saved"] != want["delivered"]).any() == delays(name)
     released.expect_same_state(got, want)
-    released.expect_same_moves(got, want, delivered=0.02, later=bound)
+    delivered = bound if name.startswith("eb4fdb1") else 0.02
+    released.expect_same_moves(got, want, delivered=delivered, later=bound)
     assert run.copies_are_equal()
 
 

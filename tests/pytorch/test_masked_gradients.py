@@ -34,7 +34,9 @@ def network(activation, masked, dtype=torch.float32):
     first, middle, last = (nn.Linear(WIDTH, WIDTH) for _ in range(3))
     model = nn.Sequential(first, activation(), middle, activation(), last)
     model.to(machine.device(), dtype)
-    middle.weight.register_hook(lambda gradient: gradient.masked_fill(masked.to(gradient.device), 0))
+    middle.weight.register_hook(
+        lambda gradient: gradient.masked_fill(masked.to(gradient.device), 0)
+    )
     return model
 
 

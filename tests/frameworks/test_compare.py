@@ -292,7 +292,9 @@ def test_a_fault_in_a_rank_raises_in_the_caller(name):
 
 
 ENDLESS = """
-import os, pathlib, scape, time, torch
+import os, pathlib, scape, signal, time, torch
+
+signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell's background job ignores it.
 
 def batches():
     pathlib.Path(f"{os.getpid()}.pid").touch()

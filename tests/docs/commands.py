@@ -145,6 +145,8 @@ def check_module(module: str, arguments: list[str]) -> Iterator[str]:
         passed_on = [ROOT / "examples/pytorch/train.py"] if "gpt" in arguments else []
         passed_on += [main.parent / "mpi/main.cpp"] if "mpi" in arguments else []
         yield from missing_flags(module, arguments, read([*main.parent.glob("*.py"), *passed_on]))
+    elif (single := main.parent.with_suffix(".py")).exists():
+        yield from missing_flags(module, arguments, read([single]))
     elif module == "scape.check":
         parser = ROOT / "examples/pytorch/src/scape/_check/arguments.py"
         yield from missing_flags(module, arguments, read([parser]))

@@ -178,7 +178,8 @@ class Training:
             if loss is not None and self.replica == 0:
                 losses.append(loss)
                 if self.step % args.log_every == 0 or self.step == end:
-                    print(f"step {self.step:5}  loss {torch.stack(losses).mean():.4f}", flush=True)
+                    loss = torch.stack(losses).mean()
+                    print(f"step {self.step:5}  loss {loss:.4f}\n", end="", flush=True)
                     losses.clear()
 
     def state(self) -> dict[str, Any]:

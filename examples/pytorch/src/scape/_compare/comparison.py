@@ -25,7 +25,7 @@ class Curves:
 
     Attributes:
         steps: the numbers of finished steps at which the loss was recorded.
-        adamw: AdamW's losses, of shape [seeds][steps].
+        adamw: AdamW's losses, with a row per seed and a column per entry of `steps`.
         scape: scape's losses, of the same shape and with the same order of seeds.
 
     Raises:

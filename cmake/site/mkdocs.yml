@@ -95,7 +95,7 @@ nav:
       - api/python.md
       - api/integrations.md
   - Settings and help:
-      - The recipe and damping: docs/damping.md
+      - The recipe and damping: docs/recipe.md
       - Delay: docs/delay.md
       - Transports: docs/transports.md
       - Unequal machines: docs/unequal.md

@@ -107,7 +107,7 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! recommended, with AdamW's own rate and betas. A short warm-up then suffices for sparsity and
   //! the delay, but the run no longer follows AdamW's trajectory, and max_norm applies to the
   //! damped mean. Needs parameter_span::columns. Steps cannot be captured. See direction_damping
-  //! and docs/damping.md.
+  //! and docs/recipe.md.
   int damping = 0;
   //! In a hierarchy with buckets: a rank adds up its gradients in bfloat16 and sends them to its
   //! node in 2 bytes each, as it always does with a bfloat16 residual. One bfloat16 gradient per

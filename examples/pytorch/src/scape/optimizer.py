@@ -78,7 +78,7 @@ class SparseOptimizer(torch.optim.Optimizer):
     weights of rank 0, except for rank-local ones.
 
     Pass `recipe="recommended"`, and keep the dense optimizer's learning rate and betas. `repr`
-    shows the settings in effect. See docs/damping.md in the repository.
+    shows the settings in effect. See docs/recipe.md in the repository.
 
     Args:
         params: as for torch.optim; float32, bfloat16 or float16, plain tensors or DTensors. Groups

@@ -9,7 +9,3 @@
 
 See frameworks.md, megatron.md and torchtitan.md in docs/pytorch/ of the repository.
 """
-
-from .. import _compat
-
-__getattr__ = _compat.aliases_of(__name__)

@@ -33,12 +33,11 @@ target_include_directories(scape INTERFACE
   $<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}/include>
   $<INSTALL_INTERFACE:${CMAKE_INSTALL_INCLUDEDIR}>)
 target_link_libraries(scape INTERFACE Threads::Threads)
-# The same without the names of earlier releases.
+# A second name for scape::scape. It is a target, since an alias cannot be installed.
 add_library(scape_core INTERFACE)
 add_library(scape::core ALIAS scape_core)
 set_target_properties(scape_core PROPERTIES EXPORT_NAME core)
 target_link_libraries(scape_core INTERFACE scape)
-target_compile_definitions(scape_core INTERFACE SCAPE_NO_DEPRECATED)
 include(cmake/ScapeCuda.cmake)
 if(SCAPE_MPI)
   include(cmake/ScapeMpi.cmake)

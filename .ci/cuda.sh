@@ -15,32 +15,30 @@ has_nvcc() {
 }
 
 public_cuda_headers() {
-  find include -name '*.cuh' -not -path '*/detail/*' -not -path '*/compat/*' -printf '%P\n' | sort
+  find include -name '*.cuh' -not -path '*/detail/*' -printf '%P\n' | sort
 }
 
-# compile_cuda_headers <nvcc flag> <header>...: each alone, for nvcc's default architecture and
-# without a warning.
+# compile_cuda_headers <header>...: each alone, for nvcc's default architecture, without a warning.
 compile_cuda_headers() {
   local header unit
   mkdir -p build/cuda_headers
-  for header in "${@:2}"; do
+  for header in "$@"; do
     unit=build/cuda_headers/${header//\//_}.cu
     echo "#include <$header>" >"$unit"
     echo "$unit -o $unit.o"
-  done | xargs -t -P "$jobs" -L 1 nvcc -std=c++20 -Werror=all-warnings -Iinclude -c "$1"
+  done | xargs -t -P "$jobs" -L 1 nvcc -std=c++20 -Werror=all-warnings -Iinclude -c
 }
 
-# The umbrella header in core mode. The CUDA tests compile it in the default mode.
 cuda_headers() {
   has_nvcc || return 0
-  compile_cuda_headers -DSCAPE_NO_DEPRECATED scape/scape.cuh
+  compile_cuda_headers scape/scape.cuh
 }
 
 cuda_headers_extras() {
   has_nvcc || return 0
   local headers
   mapfile -t headers < <(public_cuda_headers)
-  compile_cuda_headers -USCAPE_NO_DEPRECATED "${headers[@]}"
+  compile_cuda_headers "${headers[@]}"
 }
 
 # Compiles and links against the oldest supported CUDA and NCCL. Nothing is run.
@@ -133,18 +131,16 @@ declare -A targets_of=(
   [cuda_sites]=nccl_sites
   [cuda_sites_extras]='two_sites_gpu c_interface_staged'
   [cuda_steps]=$(sources_in nccl -name 'test_sparse_*' -not -name test_sparse_optimizer.cu)
-  [cuda_communicator]=$(sources_in nccl -not -regex '.*/test_\(sparse_.*\|compat_.*\|processes.cu\|sites.cu\)')
+  [cuda_communicator]=$(sources_in nccl -not -regex '.*/test_\(sparse_.*\|processes.cu\|sites.cu\)')
   [cuda_kernels]=$(sources_in cuda)
   [cuda_compose]='compose_nccl cuda_bench_collectives'
-  [cuda_schedules]=$(sources_in nccl -not -regex '.*/test_\(compat_.*\|processes.cu\|sites.cu\)')
-  [cuda_compat]='nccl_compat nccl_restored client_c2d1980_nccl'
-  [cuda_examples]='nccl_multi_gpu overlap_nccl basis_rotation_nccl train_gpt sparse_adamw_c_nccl'
+  [cuda_schedules]=$(sources_in nccl -not -regex '.*/test_\(processes.cu\|sites.cu\)')
+  [cuda_examples]='nccl_multi_gpu overlap_nccl basis_rotation_nccl train_gpt'
   [cuda_c_interface]='c_interface_nccl c_train_nccl'
   [cuda_recovery]='paci_nccl paci_reference regroup_nccl'
   [cuda_benchmarks]=cuda_benchmarks
 )
-targets_of[cuda_nvidia]="${targets_of[cuda_schedules]} nccl_compat"
-targets_of[cuda_compat_extras]=${targets_of[cuda_compat]}
+targets_of[cuda_nvidia]=${targets_of[cuda_schedules]}
 
 emulator_build() { find_devices || return 0; }
 
@@ -220,7 +216,6 @@ cuda_optimizer() { test_once cuda_optimizer; }
 cuda_steps() { test_once cuda_steps; }
 cuda_communicator() { test_once cuda_communicator 9; } # Nine ranks take more channels.
 cuda_kernels() { test_once cuda_kernels; }
-cuda_compat() { test_once cuda_compat; }
 
 cuda_processes() {
   find_devices || return 0
@@ -260,7 +255,6 @@ other_schedules() {
 }
 
 cuda_schedules() { other_schedules "${targets_of[cuda_schedules]}"; }
-cuda_compat_extras() { other_schedules "${targets_of[cuda_compat]}"; }
 
 # smoke_benchmarks <targets>
 smoke_benchmarks() {

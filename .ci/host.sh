@@ -83,11 +83,11 @@ layers() {
   python3 .ci/check_package.py examples/pytorch/src/scape
 }
 
-# All headers together, without a warning from clang in either mode.
+# All headers together, without a warning from clang.
 tidy() {
   local flags=(-std=c++20 -Wall -Wextra -Wconversion -Wshadow -Werror -Iinclude
     -include scape/scape.hpp)
-  clang++ "${flags[@]}" -DSCAPE_NO_DEPRECATED -fsyntax-only examples/quickstart/quickstart.cpp
+  clang++ "${flags[@]}" -fsyntax-only examples/quickstart/quickstart.cpp
   clang-tidy --quiet examples/quickstart/quickstart.cpp -- "${flags[@]}"
 }
 
@@ -132,12 +132,6 @@ sanitize() { sampled 10 run_tests "$1" --label-regex "^$1\$"; }
 asan() { sanitize asan; }
 tsan() { sanitize tsan; }
 
-# These add the deprecated calls.
-asan_extras_build() { test_all=ON asan_build; }
-tsan_extras_build() { test_all=ON tsan_build; }
-asan_extras() { asan; }
-tsan_extras() { tsan; }
-
 # The communicator with MPICH: the tests above use Open MPI. Compiled for the oldest machine of the
 # architecture, for which top-k has a path of its own.
 mpich_build() { CXXFLAGS=$(less_gc) build_tests mpich mpich_tests; }
@@ -145,13 +139,6 @@ mpich() { run_tests mpich --label-regex '^mpich$'; }
 
 mpich_extras_build() { test_all=ON mpich_build; }
 mpich_extras() { mpich; }
-
-# Only the host tests of earlier releases' names and programs. The tests stage has them too.
-compat_tests() {
-  CXXFLAGS=$(less_gc) build_tests default tests_compat tests/compat/all
-  run_tests default --tests-regex '^test_(compat|restored)'
-  run_tests default/tests/compat
-}
 
 # build_benchmarks <target>...
 build_benchmarks() {

@@ -32,9 +32,6 @@ WORK = Path("build/lint")
 PYTHON_TOOLS = ("ruff==0.17.8", "mypy==2.5.0", "nanobind>=2.0")  # for the binding's headers
 CLANG_FOR_CUDA_13 = 22
 NOT_PARSED = {
-    "tests/compat/c2d1980/*": "a frozen copy of a released program",
-    "tests/compat/ea9d5b1/*": "a frozen copy of a released program",
-    "tests/compat/90aeb4c/*": "a frozen copy of a released program",
     "tests/compile_fail/*": "must not compile",
     "tests/fixtures/*": "compiles only against an earlier release",
 }
@@ -126,20 +123,17 @@ class ClangTidy:
         if file.startswith("examples/pytorch/cpp/"):
             system += [*map(str, WORK.glob("env/lib/*/site-packages/nanobind/include"))]
             system.append(sysconfig.get_path("include"))
-            macros.append("SCAPE_NO_DEPRECATED")
         if file.startswith(C_INTERFACE):
             macros += next(each for part, each in C_BACKENDS.items() if re.search(part, file))
         if file.endswith((".cu", ".cuh")):
             language = ["-xcuda", "--cuda-host-only", "-nocudalib", f"--cuda-path={self.cuda}"]
             language.append("-std=c++20")
-        if backend := re.match(r"tests/(?:compat/)?(gloo|mpi|nccl)/(?!examples/)", file):
+        if backend := re.match(r"tests/(gloo|mpi|nccl)/(?!examples/)", file):
             macros.append(f"SCAPE_TEST_{backend[1].upper()}")
             if file == "tests/nccl/test_sites.cu":
                 macros.append("SCAPE_TEST_WITH_GLOO")
         elif file.startswith("tests/oldest_cuda/"):  # so that it joins a unit
             macros.append("SCAPE_TEST_NCCL")
-        if file.startswith("tests/") and ("compat" not in file or file.endswith("_core.cpp")):
-            macros.append("SCAPE_NO_DEPRECATED")
         return [
             *language,
             *ANALYZER,

@@ -18,7 +18,7 @@ setup_cost=330 # the tools, torch and the emulator
 table() {
   cat <<END | sed '/^#/d'
 # stage              turn  cost  patterns
-tests                0/1   1050  tests/@(primitives|optim|comm|checkpoint|gloo|mpi|compat|headers)/ \
+tests                0/1   1050  tests/@(primitives|optim|comm|checkpoint|gloo|mpi|headers)/ \
                                  tests/compile_fail/check.sh tests/docs.sh tests/support/
 format               0/1     10
 layers               0/1      5
@@ -26,11 +26,10 @@ schedule             0/1      3
 tidy                 0/6     80  include/
 package              1/6     30  cmake/@(Doxyfile|doxygen|scape|Scape@(Install|Archives|ApiDocs))
 site                 3/4     70  cmake/@(site/|Doxyfile|doxygen|ScapeApiDocs) docs/ README.md
-tests_extras         17/24 2070  tests/@(consumer|compat/mpi)/ tests/optim/test_rotated \
-                                 tests/examples/!(cpp17_trainer.cpp)$ tests/fixtures/*/rotated \
+tests_extras         17/24 2070  tests/consumer/ tests/optim/test_rotated \
+                                 tests/examples/ tests/fixtures/*/rotated \
                                  tests/compile_fail/one_error tests/docs/porting.sh \
-                                 tests/mpi/@(c_trainer|killed_training|paci|train) \
-                                 tests/compat/*/@(mpi|nccl|quickstart).cpp
+                                 tests/mpi/@(c_trainer|killed_training|paci|train)
 c_interface          4/12   150  tests/c/ tests/@(gloo|mpi)/c_trainer tests/docs/c_interface docs/cpp/c.md
 wheel                0/1    310
 pytorch              0/4   1000  tests/pytorch/
@@ -64,9 +63,7 @@ bench                5/8     60
 cost_model           7/24    60  tests/scaling_cli.sh
 bench_extras         6/24   270  tests/network_cli.sh
 asan                 1/12   900
-asan_extras          1/24  1100
 tsan                 8/24  1010
-tsan_extras          8/24  1200
 mpich_extras         16/24  100
 gcc_oldest           0/12   230  tests/toolchains/ .ci/toolchains
 gcc_newest           7/24   180
@@ -81,14 +78,12 @@ cuda_processes       2/8    330  tests/nccl/test_processes
 cuda_sites           10/24  600  tests/nccl/@(test_sites|event_hook)
 cuda_sites_extras    23/24  650  tests/c/transports tests/nccl/examples/two_sites
 cuda_steps           3/12  1350  tests/nccl/test_sparse_!(optimizer).cu
-cuda_communicator    2/8    160  tests/nccl/test_!(sparse_*|compat_*|processes|sites).cu tests/nccl/*.hpp
+cuda_communicator    2/8    160  tests/nccl/test_!(sparse_*|processes|sites).cu tests/nccl/*.hpp
 cuda_kernels         7/12   230  tests/cuda/test_
 cuda_compose         7/12   250
 cuda_nvidia          22/24 1380
 cuda_schedules       5/24  1470
-cuda_compat          6/24   490  tests/nccl/test_compat_ tests/compat/*.cu
-cuda_compat_extras   19/24  720
-cuda_examples        21/24 1530  tests/nccl/examples/!(paci*|two_sites*).sh tests/examples/sparse_adamw_c
+cuda_examples        21/24 1530  tests/nccl/examples/!(paci*|two_sites*).sh
 cuda_c_interface     5/24   320  tests/c/
 cuda_recovery        13/24  490  tests/nccl/examples/paci
 cuda_benchmarks      1/24   310
@@ -102,8 +97,7 @@ END
 }
 
 # The first stage is left out where the second runs, which does all of it.
-declare -A contained_in=([asan]=asan_extras [tsan]=tsan_extras [lint_changed]=lint [lint_slice]=lint
-  [c_interface]=tests_extras)
+declare -A contained_in=([lint_changed]=lint [lint_slice]=lint [c_interface]=tests_extras)
 
 postponed=()
 declare -A turn_of=() cost_of=() pattern_of=() chosen=()

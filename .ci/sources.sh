@@ -30,14 +30,13 @@ cuda_steps          $d/cuda/!(topk*|tuning/*|bitmask_ops*)$ $h/@(context/cuda|hi
 cuda_communicator   $h/@(comm/nccl|hierarchy/nccl|context/cuda) $d/comm/!(gloo/*|mpi/*|threads/*)$
 cuda_sites          $h/@(comm|hierarchy)/host_staged $d/comm/@(staging_engine|stream_guard)
 cuda_sites_extras   $d/c/backend_staged examples/two_sites/*.cu
-cuda_compat         $h/compat/ $h/optim/dense_optimizer $h/comm/typed_operations
 # The PyTorch package
 pytorch             $p/!(integrations/*)$ $d/@(embedding|checkpoint/|optimizer/|step/) \
-                    examples/pytorch/@(cpp/|compare|time_steps|traffic|train)
+                    examples/pytorch/@(cpp/|time_steps|traffic|train)
 pytorch_gpu         $p/@(_comm|_engine|_step)/ $d/embedding examples/pytorch/cpp/
 pytorch_nvidia      $p/@(_comm/|_torch/c10d|_step/replica|_optimizer/regrouper)
 frameworks          $i/!(megatron*|torchft*|torchtitan*)$ examples/pytorch/@(paci|finetune) \
-                    $p/@(_state/|_torch/|_compat/|amp|checkpoint|optimizer) $h/optim/rotated_adam \
+                    $p/@(_state/|_torch/|amp|checkpoint|optimizer) $h/optim/rotated_adam \
                     $p/_optimizer/@(checkpointer|step_hooks|training) $p/_compare/
 megatron            $i/@(megatron|_shared) $p/@(_state|_model)/ examples/pytorch/megatron bench/paper/
 torchtitan          $i/@(torchtitan|torchft|_shared) $p/@(_state|_model)/
@@ -45,15 +44,14 @@ torchft             $i/torchft $p/@(_regroup|_comm)/ $p/_optimizer/@(regrouper|c
                     $p/_state/failed $d/regroup/ examples/pytorch/elastic bench/recovery/
 soak                $i/torchft $p/_regroup/ $p/_optimizer/regrouper
 # Examples
-tests               examples/@(quickstart|compose|cpp17_trainer|paci|basis_rotation|support|train_gpt)/*pp$
-tests_extras        examples/@(cpp17_trainer|paci|basis_rotation|train_gpt)/*.@(c|h|?pp)$ \
+tests               examples/@(quickstart|compose|paci|basis_rotation|support|train_gpt)/*pp$
+tests_extras        examples/@(paci|basis_rotation|train_gpt)/*.@(c|h|?pp)$ \
                     bench/studies/!(*.md)$
 c_interface         examples/c_interface/!(*nccl*)$
 cuda_c_interface    examples/c_interface/!(*gloo*|*mpi*)$
 cuda_compose        examples/compose/
 cuda_recovery       examples/paci/*.cu examples/regroup/
-cuda_examples       examples/@(nccl_multi_gpu|overlap|basis_rotation|cpp17_trainer|support|train_gpt)/*.cu \
-                    examples/cpp17_trainer/sparse_adamw
+cuda_examples       examples/@(nccl_multi_gpu|overlap|basis_rotation|support|train_gpt)/*.cu
 # Benchmarks
 bench               bench/collectives/!(nccl*|mpi*|gloo*)$ bench/primitives/@(bench_step|support)
 bench_extras        bench/@(@(collectives|step)/@(mpi|gloo)|checkpoint/restart|primitives/bench_)
@@ -62,7 +60,7 @@ cuda_benchmarks     bench/@(primitives/cuda|step/nccl)/
 cost_model          bench/scaling/
 convergence         bench/@(convergence|ladder|rotation)/
 convergence_extras  bench/time_to_loss/ bench/convergence/train_gpt
-step_timer          bench/@(__init__|exchange/|hooks/|pretrained_step|step_time|step/*.py)
+step_timer          bench/@(__init__|exchange/|hooks/|step/*.py)
 frameworks_extras   bench/paci/
 # No test runs these benchmarks, so they are only linted.
 lint_changed        bench/@(check|finetune|schedules).py bench/checkpoint/*.py

@@ -12,13 +12,7 @@ endif()
 function(scape_write_doxyfile)
   set(root ${PROJECT_SOURCE_DIR}/include/scape)
   file(GLOB_RECURSE api_headers RELATIVE ${root} CONFIGURE_DEPENDS ${root}/*.hpp ${root}/*.cuh)
-  list(FILTER api_headers EXCLUDE REGEX "^(detail|compat)/")
-  foreach(header IN LISTS api_headers)  # deprecated ones only forward to compat/
-    file(STRINGS ${root}/${header} forwards REGEX "^//! Deprecated: see docs/upgrading.md.$")
-    if(forwards)
-      list(REMOVE_ITEM api_headers ${header})
-    endif()
-  endforeach()
+  list(FILTER api_headers EXCLUDE REGEX "^detail/")
   # These also define public types, such as nccl_options. Namespace detail stays hidden.
   list(APPEND api_headers detail/comm/mpi/engine.hpp detail/comm/mpi/support.hpp
        detail/comm/nccl/options.hpp detail/comm/nccl/support.hpp

@@ -6,7 +6,7 @@ set(package_dir ${CMAKE_INSTALL_DATADIR}/cmake/scape)
 configure_package_config_file(
   ${CMAKE_CURRENT_LIST_DIR}/scapeConfig.cmake.in ${PROJECT_BINARY_DIR}/scapeConfig.cmake
   INSTALL_DESTINATION ${package_dir})
-# Programs written against an earlier release keep working, so a request for 0.2 accepts 0.4.
+# A request accepts any later release of its major version. The changelog has the upgrade steps.
 write_basic_package_version_file(
   ${PROJECT_BINARY_DIR}/scapeConfigVersion.cmake
   COMPATIBILITY SameMajorVersion ARCH_INDEPENDENT)

@@ -4,5 +4,3 @@
 s|^( *//!) Throws ([a-z]+_error) |\1 @throws \2 |
 # @param takes the names of parameters, not those of their members.
 /@param/s|([a-z_]+)\.[a-z_]+, [a-z_]+\.[a-z_]+  |\1  |
-# Users do not name the inline namespace of core mode.
-s/^inline namespace core \{$|^\}  \/\/ namespace core\b.*//

@@ -45,14 +45,6 @@
 
 namespace scape {
 
-namespace detail {
-
-//! Defined in compat/checkpoint.hpp, so not with SCAPE_NO_DEPRECATED.
-template <class Optimizer>
-class custom_optimizer_checkpoints;
-
-}  // namespace detail
-
 //! A folder that all ranks see, on one machine or on a shared file system. Every rank has an object
 //! of its own, for as long as it trains.
 //!
@@ -236,23 +228,6 @@ class checkpoint_directory {
                                         Optimizer& optimizer, std::span<float> weights,
                                         std::int64_t last = any_step) {
     return load<Optimizer, std::span<float>&>(ctx, optimizer, weights, last);
-  }
-
-  //! Deprecated: for an optimizer class of your own, on the host. See compat/checkpoint.hpp.
-  template <class Optimizer>
-  SCAPE_DEPRECATED("pass one of scape's optimizers")
-  void save(host_context const& ctx, Optimizer& optimizer,
-            std::span<float const> weights) requires(!detail::library_optimizer<Optimizer>) {
-    detail::custom_optimizer_checkpoints<Optimizer>::save(folder_.path, folder_.keep, ctx,
-                                                          optimizer, weights);
-  }
-  template <class Optimizer>
-  SCAPE_DEPRECATED("pass one of scape's optimizers")
-  std::optional<checkpoint_set> load(
-      host_context const& ctx, Optimizer& optimizer,
-      std::span<float> weights) requires(!detail::library_optimizer<Optimizer>) {
-    return detail::custom_optimizer_checkpoints<Optimizer>::load(folder_.path, ctx, optimizer,
-                                                                 weights);
   }
 
   //! The newest set that is complete, if any. This and sets() throw checkpoint_error if the folder
@@ -585,7 +560,3 @@ class checkpoint_directory {
 };
 
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/checkpoint.hpp>
-#endif

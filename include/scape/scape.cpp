@@ -3,10 +3,6 @@
 //! Defines the functions of scape.h. Compile it once per program as C++20, or for GPUs as CUDA,
 //! with the macros that scape.h names. The CMake targets scape::c_* do that.
 
-#ifndef SCAPE_NO_DEPRECATED
-#define SCAPE_NO_DEPRECATED
-#endif
-
 #include <scape/scape.h>
 
 #include <algorithm>

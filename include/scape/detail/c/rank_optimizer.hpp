@@ -22,7 +22,6 @@
 #include <scape/optim/make_optimizer.hpp>
 
 namespace scape::detail::c {
-SCAPE_BEGIN_MODE
 
 //! The model and the settings, in the terms of the C++ library.
 struct description {
@@ -186,5 +185,4 @@ class typed_optimizer final : public rank_optimizer {
   std::vector<double> shares_;
 };
 
-SCAPE_END_MODE
 }  // namespace scape::detail::c

@@ -5,18 +5,16 @@
 1. Imports point down LAYERS and form no cycle, also in functions and under TYPE_CHECKING.
 2. Integrations import public modules, `_host`, `_torch`, `_shared` and their own modules, and use
    no private attribute of the optimizer.
-3. Nothing imports an alias of a released module.
-4. Only `_comm` calls torch's collectives.
-5. Only `_torch` patches torch or uses a private name of torch's. Source does not show an object's
+3. Only `_comm` calls torch's collectives.
+4. Only `_torch` patches torch or uses a private name of torch's. Source does not show an object's
    type, so any private name counts as torch's unless the package defines it or NOT_TORCH lists it.
-6. Nothing unpickles or evaluates, or calls a collective that does, unless MAY_LOAD lists it.
+5. Nothing unpickles or evaluates, or calls a collective that does, unless MAY_LOAD lists it.
 """
 
 from __future__ import annotations
 
 import ast
 import re
-import runpy
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from graphlib import CycleError, TopologicalSorter
@@ -27,7 +25,7 @@ from typing import Literal, NamedTuple
 LAYERS = (
     *("_version", "_cpu_check", "_core", "_torch", "_comm", "_model", "_engine", "_step", "_state"),
     *("_regroup", "_optimizer", "optimizer", "amp", "checkpoint", "_check", "check", "_host"),
-    *("_compare", "integrations", "_compat", ""),
+    *("_compare", "integrations", ""),
 )
 # Integrations that may import another.
 BUILT_ON = (("trainer", "accelerate"), ("torchtitan", "torchft"))
@@ -72,8 +70,6 @@ MAY_LOAD = {
     # The caller's functions go to its own child processes, through a folder that only it can open.
     "scape._compare.processes": ["cloudpickle", "cloudpickle.dumps"],
     "scape._compare.rank": ["pickle.loads"],
-    # A released script's own objects, with a warning.
-    "scape._compat.state_transfer": ["pickle.loads"],
     "scape.integrations.torchft._copies": [WEIGHTS_ONLY, "torch.load"],
 }
 
@@ -98,8 +94,6 @@ def imports(module: str, is_package: bool, tree: ast.AST) -> Iterator[tuple[int,
 
 def import_fault(module: str, target: str) -> str | None:
     ours, theirs = layer_of(module), layer_of(target)
-    if target == "scape._compat" and module == "scape.integrations":
-        return None  # for its __getattr__
     if theirs not in LAYERS or LAYERS.index(theirs) > LAYERS.index(ours):
         return "which is in a higher layer"
     if ours == "integrations" and theirs.startswith("_") and theirs not in ("_host", "_torch"):
@@ -212,8 +206,7 @@ def foreign_names(
         else:
             is_own = m.owner == "self" and (module, m.name) in defined
         listed = (names for start, names in NOT_TORCH.items() if module.startswith(start))
-        is_module = not m.owner and module == "scape._compat.aliases"
-        if not (is_own or is_module or m.name in " ".join(listed).split()):
+        if not (is_own or m.name in " ".join(listed).split()):
             yield module, m
 
 
@@ -232,28 +225,26 @@ def uses_of_torch(tree: ast.AST, names: Mapping[str, str]) -> Iterator[tuple[int
             yield node.lineno, f"uses {name}"
 
 
-def faults(sources: Mapping[str, str], aliases: Collection[str]) -> Iterator[str]:
+def faults(sources: Mapping[str, str]) -> Iterator[str]:
     """`sources` are by path, such as "scape/_comm/heap.py"."""
     modules = {
         path: path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
         for path in sources
     }
     trees = {modules[path]: ast.parse(text) for path, text in sources.items()}
-    known = {*trees, *aliases, "scape._core", "scape._cpu_check"}
+    known = {*trees, "scape._core", "scape._cpu_check"}
     private = private_attributes(trees["scape.optimizer"])
     graph: dict[str, set[str]] = {module: set() for module in trees}
     for path, module in modules.items():
         tree, layer = trees[module], layer_of(module)
-        if layer not in LAYERS or module in aliases:
-            yield f"{path}: is in no layer, or has the path of an alias"
+        if layer not in LAYERS:
+            yield f"{path}: is in no layer"
             continue
         imported = [*imports(module, path.endswith("/__init__.py"), tree)]
         for line, target, _ in imported:
             while target and target not in known:
                 target = target.rpartition(".")[0]
-            if target in aliases:
-                yield f"{path}:{line}: imports {target}, which is an alias"
-            elif target:
+            if target:
                 graph[module].add(target)
                 if fault := import_fault(module, target):
                     yield f"{path}:{line}: imports {target}, {fault}"
@@ -291,7 +282,6 @@ PLANTED = (
     ("integrations/_shared/a.py", "from ..b import c", "another integration"),
     ("integrations/a.py", "self.optimizer._replica.settle()", "private _replica"),
     ("integrations/a.py", "getattr(optimizer, '_build')", "private _build"),
-    ("_host.py", "from . import sync", "an alias"),
     ("_step/a.py", "import torch.distributed as d\nd.all_reduce(x)", "only _comm"),
     ("_step/a.py", "import torch\nstart(torch.distributed.all_gather_object)", "only _comm"),
     ("_step/a.py", "from torch.distributed import barrier\nbarrier()", "only _comm"),
@@ -326,9 +316,9 @@ def check_self() -> None:
     clean["scape/_step/b.py"] = "from . import a"
     clean["scape/amp.py"] = "optimizer._build(optimizer._replica)"
     clean["scape/_torch/a.py"] = "import torch._dynamo\noptions._timeout"
-    assert not [*faults(clean, ["scape.sync"])]
+    assert not [*faults(clean)]
     for path, text, words in PLANTED:
-        found = [*faults({**clean, f"scape/{path}": text}, ["scape.sync"])]
+        found = [*faults({**clean, f"scape/{path}": text})]
         assert any(words in fault for fault in found), f"missed in {path}: {text}"
 
 
@@ -337,7 +327,7 @@ def main() -> int:
     folder = Path(sys.argv[1]).resolve()
     files = sorted(folder.rglob("*.py"))
     sources = {file.relative_to(folder.parent).as_posix(): file.read_text() for file in files}
-    found = [*faults(sources, runpy.run_path(str(folder / "_compat/aliases.py"))["ALIASES"])]
+    found = [*faults(sources)]
     print("\n".join(dict.fromkeys(found)) or f"{len(files)} modules keep to their layers")
     return 1 if found else 0
 

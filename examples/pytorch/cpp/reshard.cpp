@@ -1,10 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The bindings of scape._core that read, write and reshard saved optimizer states (records), and
-//! that average the ranks' error-feedback residuals for a checkpoint.
+//! The bindings of scape._core that read and reshard saved optimizer states (records), and that
+//! average the ranks' error-feedback residuals for a checkpoint.
 #include "reshard.hpp"
 
 #include <nanobind/stl/function.h>
-#include <nanobind/stl/map.h>
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/pair.h>
 #include <nanobind/stl/shared_ptr.h>
@@ -15,8 +14,6 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
-#include <list>
-#include <map>
 #include <memory>
 #include <numeric>
 #include <optional>
@@ -87,25 +84,21 @@ process_group host_group(int rank, int size, host_all_to_all const& all_to_all) 
   return {rank, size, nullptr, all_gather, exchange};
 }
 
-//! Calls f(key, member) for each field of a header that is exposed to Python.
-void for_each_field(auto& header, auto const& f) {
-  f("rank", header.rank);
-  f("ranks", header.ranks);
-  f("lag", header.lag);
-  f("steps", header.step);
-  f("skipped", header.skipped);
-  f("rule", header.rule);
-  f("names", header.names);
-  f("lengths", header.lengths);
-  f("boundaries", header.boundaries);
-  f("beta1", header.beta1);
-}
-
 //! Returns a record's header as a dict. The entry "sections" maps each section's name to its offset
 //! and size in bytes.
 nb::dict header_of(record const& saved) {
   nb::dict fields, sections;
-  for_each_field(saved.header(), [&](char const* key, auto const& value) { fields[key] = value; });
+  auto const& header = saved.header();
+  fields["rank"] = header.rank;
+  fields["ranks"] = header.ranks;
+  fields["lag"] = header.lag;
+  fields["steps"] = header.step;
+  fields["skipped"] = header.skipped;
+  fields["rule"] = header.rule;
+  fields["names"] = header.names;
+  fields["lengths"] = header.lengths;
+  fields["boundaries"] = header.boundaries;
+  fields["beta1"] = header.beta1;
   // Decode the names leniently, because a corrupt name may not be valid UTF-8.
   for (auto const& [name, offset, size] : saved.sections()) {
     auto const text = nb::bytes(name.data(), name.size()).attr("decode")("utf-8", "replace");
@@ -192,32 +185,6 @@ loaded_state read_from_peers(optimizer& core, address stream, detail::tensor_map
   return core.read_from(source, stream);
 }
 
-//! Reads this rank's state from the complete saved states of all old ranks. Only _compat calls it.
-loaded_state read_all(optimizer& core, address stream, std::vector<host_bytes> const& states) {
-  std::list<memory_stream> streams;
-  std::vector<std::istream*> files;
-  for (auto const& state : states) {
-    std::string_view const bytes(reinterpret_cast<char const*>(state.data()), state.size());
-    files.push_back(&streams.emplace_back(bytes));
-  }
-  return core.read_from([&](auto& loader) { detail::load_streams(loader, files); }, stream);
-}
-
-numpy_bytes write_record(nb::dict const& fields, std::map<std::string, host_bytes> const& arrays) {
-  detail::stored_header header;
-  for_each_field(header,
-                 [&]<class T>(char const* key, T& value) { value = nb::cast<T>(fields[key]); });
-  bool const has_shard = header.rank >= 0 && header.rank < header.ranks &&
-                         header.ranks < std::ssize(header.boundaries);
-  detail::expect(has_shard && header.names.size() == header.lengths.size(), "write_record",
-                 "the header is incomplete");
-  std::vector<detail::checkpoint_section> sections;
-  sections.reserve(arrays.size());
-  for (auto const& [name, bytes] : arrays)
-    sections.push_back(section_of(header, name, span_of(bytes)));
-  return written(0, [&](auto& out) { detail::save_checkpoint("compose", out, header, sections); });
-}
-
 }  // namespace
 
 void bind_resharding(nb::module_& m) {
@@ -251,8 +218,6 @@ void bind_resharding(nb::module_& m) {
         "reached"_a.none(), keeps_optimizer, without_gil);
   m.def("read_from_peers", read_from_peers, "core"_a, "stream"_a, "map"_a, "own"_a, "peers"_a,
         "round_bytes"_a, keeps_optimizer, without_gil);
-  m.def("read_all", read_all, "core"_a, "stream"_a, "states"_a, keeps_optimizer, without_gil);
-  m.def("write_record", write_record, "fields"_a, "arrays"_a);
 }
 
 }  // namespace scape::pytorch

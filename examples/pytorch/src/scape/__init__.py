@@ -13,7 +13,7 @@
 See docs/guide.md in the repository.
 """
 
-from . import _compat, _cpu_check  # noqa: F401 (the check must precede _core)
+from . import _cpu_check  # noqa: F401 (the check must precede _core)
 from ._comm.communicator import PeerError
 from ._compare.compare import compare
 from ._compare.comparison import Comparison, Curves
@@ -32,5 +32,3 @@ __all__ = [
     "SparseAdamW",
     "compare",
 ]
-
-__getattr__ = _compat.aliases_of(__name__)

@@ -52,14 +52,13 @@ for page in sys.argv[1:]:
         compile(block, page, "exec")
 END
 
-# Members of sparse_optimizer_options, and the first column of their two tables.
+# Members of sparse_optimizer_options, and the first column of their table.
 members=$(sed -n '/^struct sparse_optimizer_options/,/^}/s/^  [a-z_:0-9]* \([a-z0-9_]*\) = .*/\1/p' \
   include/scape/optim/options.hpp | sort)
-listed=$(for page in docs/cpp/optimizer.md docs/upgrading.md; do
-  sed -n '/^| [A-Za-z ]*`sparse_optimizer_options` |/,/^$/p' $page | sed 1,2d
-done | cut -d '|' -f 2 | grep -o '[a-z0-9_]*' | sort)
+listed=$(sed -n '/^| `sparse_optimizer_options` |/,/^$/p' docs/cpp/optimizer.md | sed 1,2d |
+  cut -d '|' -f 2 | grep -o '[a-z0-9_]*' | sort)
 [ -n "$members" ] && [ "$members" = "$listed" ] ||
-  complain "docs/cpp/optimizer.md and docs/upgrading.md list: $listed; options.hpp has: $members"
+  complain "docs/cpp/optimizer.md lists: $listed; options.hpp has: $members"
 
 # Names of the library, and the options of its programs in commands.
 for name in $(cat $manual | grep -o 'scape::[a-z0-9_]*' | sed 's/scape:://' | sort -u); do

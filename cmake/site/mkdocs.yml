@@ -62,17 +62,15 @@ nav:
       - Overview: README.md
       - docs/guide.md
       - All pages: docs/README.md
-      - docs/upgrading.md
       - CHANGELOG.md
   - C++:
       - Installation: docs/cpp/install.md
       - docs/cpp/primitives.md
       - The optimizer: docs/cpp/optimizer.md
       - In a trainer: docs/cpp/trainer.md
-      - Across sites: docs/cpp/sites.md
+      - Sites and nodes: docs/cpp/sites.md
       - The C interface: docs/cpp/c.md
       - Overlap: docs/cpp/overlap.md
-      - docs/cpp/hierarchical.md
       - docs/cpp/checkpoints.md
       - Regrouping: docs/cpp/regroup.md
       - docs/cpp/communicators.md
@@ -84,13 +82,12 @@ nav:
       - Options and limits: docs/pytorch/reference.md
       - Parallelism: docs/pytorch/parallelism.md
       - Checkpoints: docs/pytorch/checkpoints.md
-      - docs/pytorch/nonfinite.md
       - docs/pytorch/frameworks.md
       - Megatron-Core: docs/pytorch/megatron.md
       - torchtitan: docs/pytorch/torchtitan.md
       - docs/pytorch/launching.md
       - docs/pytorch/check.md
-      - Regrouping: docs/pytorch/regroup.md
+      - Regrouping and NaNs: docs/pytorch/regroup.md
       - Membership with torchft: docs/pytorch/membership.md
       - api/python.md
       - api/integrations.md
@@ -107,14 +104,12 @@ nav:
       - docs/results/time_to_loss.md
       - docs/results/speed.md
       - docs/results/convergence.md
-      - Recovery: docs/results/recovery.md
       - docs/results/paper.md
       - docs/results/running.md
   - Examples:
       - The programs: docs/examples/README.md
       - PACI: docs/examples/paci.md
       - docs/examples/rotation.md
-      - docs/examples/matrix_optimizers.md
   - Contributors:
       - CONTRIBUTING.md
       - docs/architecture.md

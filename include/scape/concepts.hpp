@@ -93,46 +93,6 @@ struct maximum {
 template <class T>
 concept transportable = std::is_trivially_copyable_v<T>;
 
-//! Optional typed operations. scape's communicators have them all; no primitive needs them.
-template <class C, class T>
-concept has_all_gather = rank_of_group<C> && transportable<T> &&
-    requires(C& comm, typename C::context_type const& context, std::span<T const> send,
-             std::span<T> recv, std::span<std::int64_t const> counts) {
-  { comm.all_gather(context, send, recv, counts) } -> std::same_as<typename C::handle_type>;
-};
-
-template <class C, class T, class Op = std::plus<>>
-concept has_reduce_scatter = rank_of_group<C> && transportable<T> &&
-    requires(C& comm, typename C::context_type const& context, std::span<T const> send,
-             std::span<T> recv, std::span<std::int64_t const> counts, Op op) {
-  { comm.reduce_scatter(context, send, recv, counts, op) } -> std::same_as<typename C::handle_type>;
-};
-
-template <class C, class T, class Op = std::plus<>>
-concept has_all_reduce = rank_of_group<C> && transportable<T> &&
-    requires(C& comm, typename C::context_type const& context, std::span<T const> send,
-             std::span<T> recv, Op op) {
-  { comm.all_reduce(context, send, recv, op) } -> std::same_as<typename C::handle_type>;
-};
-
-template <class C, class T>
-concept has_broadcast = rank_of_group<C> && transportable<T> &&
-    requires(C& comm, typename C::context_type const& context, std::span<T> data, int root) {
-  { comm.broadcast(context, data, root) } -> std::same_as<typename C::handle_type>;
-};
-
-//! `handle.ready(context)` is for whoever has something else to do: it moves operations on without
-//! waiting. Once it is true the operation is complete, as after `wait`. It throws what `wait` would
-//! throw, but does not look at the deadline.
-template <class C, class T>
-concept has_send_recv = rank_of_group<C> && transportable<T> &&
-    requires(C& comm, typename C::context_type const& context, std::span<T const> out,
-             std::span<T> in, int peer, typename C::handle_type& handle) {
-  { comm.send(context, out, peer) } -> std::same_as<typename C::handle_type>;
-  { comm.recv(context, in, peer) } -> std::same_as<typename C::handle_type>;
-  { handle.ready(context) } -> std::same_as<bool>;
-};
-
 //! f(i) for i = 0 ... n-1 gives the score of element i of a shard. It must not throw.
 template <class F>
 concept score = requires(F const& f, std::int64_t i) {
@@ -140,7 +100,3 @@ concept score = requires(F const& f, std::int64_t i) {
 };
 
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/concepts.hpp>
-#endif

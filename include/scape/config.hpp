@@ -40,25 +40,6 @@
 #define SCAPE_NOINLINE
 #endif
 
-//! Marks a name that stays for programs written against an earlier release (docs/upgrading.md).
-//! Define SCAPE_NO_DEPRECATION_WARNINGS to silence the warnings.
-#if defined(SCAPE_NO_DEPRECATION_WARNINGS) && !defined(SCAPE_NO_DEPRECATED)
-#define SCAPE_DEPRECATED(advice)
-#else
-#define SCAPE_DEPRECATED(advice) [[deprecated(advice)]]
-#endif
-
-//! With SCAPE_NO_DEPRECATED, which the target scape::core defines, nothing of compat/ is compiled.
-//! Names whose definition then differs stand between these two macros. They get symbols of their
-//! own, so that one program can link both modes.
-#if defined(SCAPE_NO_DEPRECATED)
-#define SCAPE_BEGIN_MODE inline namespace core {
-#define SCAPE_END_MODE }
-#else
-#define SCAPE_BEGIN_MODE
-#define SCAPE_END_MODE
-#endif
-
 namespace scape {
 
 //! One word of a packed mask: bit i of word w is element 64 w + i.

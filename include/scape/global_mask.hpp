@@ -112,7 +112,3 @@ void scatter_selected(Context const& ctx, layout const& layout, send_plan const&
 }
 
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/step_plan.hpp>
-#endif

@@ -89,12 +89,6 @@ class lagged_mask_allgather {
     if (layout.masks_are_blocks()) blocks_ = detail::layout_of_blocks(layout);
   }
 
-  SCAPE_DEPRECATED("masks are compressed without further storage")
-  static std::int64_t index_words(layout const&, int, send_plan const&) noexcept;
-  SCAPE_DEPRECATED("masks are compressed without further storage: leave out the last argument")
-  lagged_mask_allgather(layout const& layout, int rank, int lag, std::span<mask_word> storage,
-                        std::span<std::uint16_t>);
-
   [[nodiscard]] int lag() const noexcept { return lag_; }
   //! Skips the count of the bits, and its six kernel launches per mask on CUDA. Only for masks that
   //! partitioned_topk_mask made from the plan: a wrong count is then undefined behaviour.
@@ -359,7 +353,3 @@ class lagged_mask_allgather {
 };
 
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/lagged_mask_allgather.hpp>
-#endif

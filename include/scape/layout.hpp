@@ -33,10 +33,6 @@ enum class span_policy : std::uint8_t {
   frozen   //!< in no mask: never sent, never changed, its gradient never looked at; padding too
 };
 
-//! The members after one of this type can only be initialized by name. It turns a positional
-//! initializer written for another member order into a compile error.
-struct end_of_positional {};
-
 //! A tensor, or any other contiguous part of the flat vector, in elements.
 struct parameter_span {
   std::string name = {};
@@ -46,8 +42,7 @@ struct parameter_span {
   //! Own density in [0, 1]: the span then competes only within itself. Without one, it competes
   //! within the shard at the density of the step.
   std::optional<double> density = std::nullopt;
-  int group = 0;  //!< of tensors with a learning rate and weight decay of their own
-  end_of_positional by_name = {};
+  int group = 0;          //!< of tensors with a learning rate and weight decay of their own
   float lr_scale = 1;     //!< multiplies the learning rate of the span's group
   float decay_scale = 1;  //!< multiplies its weight decay
   //! For damping: the length of a row of this row-major matrix, which for a linear layer should be
@@ -176,7 +171,6 @@ class layout {
     for (int p = 0; p < shards_; ++p) add_shard(p, options.scope, next_span);
     has_frozen_ =
         std::any_of(ranges_.begin(), ranges_.end(), [](auto const& r) { return r.frozen; });
-    assign(mask_counts_, at(shards_), words_per_shard());
   }
 
   SCAPE_NOINLINE layout(layout const&) = default;
@@ -208,8 +202,6 @@ class layout {
   }
   //! Words of a global mask.
   [[nodiscard]] std::int64_t mask_words() const noexcept { return shards_ * words_per_shard(); }
-  //! words_per_shard() for each shard: the counts of an all-gather of uncompressed masks.
-  [[nodiscard]] std::span<std::int64_t const> mask_counts() const noexcept { return mask_counts_; }
   //! Words of a mask of what is trained: none if that is everything.
   [[nodiscard]] std::int64_t trained_words() const noexcept {
     return has_frozen_ ? mask_words() : 0;
@@ -302,29 +294,6 @@ class layout {
     }
     return hash.value();
   }
-  //! A hash of n and of the spans' lengths, policies and densities, however they are sharded.
-  SCAPE_DEPRECATED("use fingerprint()")
-  [[nodiscard]] inline std::uint64_t model_fingerprint() const noexcept;
-
-  //! Bytes of the plan's values in all shards but `rank`, without padding and block scales. Here
-  //! and below, `plan` must have one count per shard.
-  SCAPE_DEPRECATED("use step_report::bytes")
-  [[nodiscard]] inline std::int64_t value_wire_bytes(send_plan const& plan, int rank,
-                                                     std::size_t value_bytes) const noexcept;
-  //! Bytes a rank receives in an all-gather of uncompressed masks.
-  SCAPE_DEPRECATED("use lagged_mask_allgather::received_bytes()")
-  [[nodiscard]] inline std::int64_t mask_wire_bytes() const noexcept;
-  //! Bytes of the other shards' Elias-Fano coded masks under this plan.
-  SCAPE_DEPRECATED("use lagged_mask_allgather::received_bytes()")
-  [[nodiscard]] inline std::int64_t mask_wire_bytes(send_plan const& plan, int rank) const noexcept;
-  //! Whether lists of 16-bit indices would be shorter than uncompressed masks, and the 16-bit words
-  //! of such a list for one shard and for all. Masks are not sent in this form.
-  SCAPE_DEPRECATED("use lagged_mask_allgather::received_bytes()")
-  [[nodiscard]] inline bool mask_as_indices(send_plan const& plan) const noexcept;
-  SCAPE_DEPRECATED("use lagged_mask_allgather::received_bytes()")
-  [[nodiscard]] inline std::int64_t index_words(send_plan const& plan, int shard) const noexcept;
-  SCAPE_DEPRECATED("use lagged_mask_allgather::received_bytes()")
-  [[nodiscard]] inline std::int64_t index_words(send_plan const& plan) const noexcept;
 
  private:
   //! Keeps shards * shard length within 64 bits.
@@ -510,14 +479,9 @@ class layout {
   std::vector<std::size_t> first_range_ = {0};
   std::vector<scale_range> scales_;
   std::vector<std::size_t> first_scale_ = {0};
-  std::vector<std::int64_t> mask_counts_;
   bool has_frozen_ = false;
   bool has_scales_ = false;
   int parameter_groups_ = 1;
 };
 
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/layout.hpp>
-#endif

@@ -121,7 +121,7 @@ class rebuild_schedule {
     detail::expect_equal(who, "the length of age", std::ssize(state.age), n);
     detail::expect_equal(who, "the length of residual", std::ssize(residual), n,
                          "pass the shard's part alone");
-    return detail::coordinate_score<detail::rule_of<Rule>, detail::kept<float>>{
+    return detail::coordinate_score<Rule, detail::kept<float>>{
         &state_->scalars, state.m.data(), state.age.data(), detail::kept<float>{residual.data()}};
   }
 

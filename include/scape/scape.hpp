@@ -47,11 +47,3 @@
 #if defined(__unix__) || defined(__APPLE__)
 #include <scape/checkpoint.hpp>
 #endif
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/cost_model.hpp>
-#include <scape/compat/dense_optimizer.hpp>
-#include <scape/compat/hierarchical_communicator.hpp>
-#include <scape/compat/statistics.hpp>
-#include <scape/compat/step_memory.hpp>
-#endif

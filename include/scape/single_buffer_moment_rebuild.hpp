@@ -30,9 +30,9 @@ template <execution_context Context>
 //!
 //! @param mask      the shard's layout.words_per_shard() words, without frozen elements
 //! @param sums      one per set bit: sparse_reduce_scatter's, with schedule.gradient_coefficient()
-//! @param gradient  the shard's part of this rank's own gradient; {} for adamw and adams. A rule
-//!                  with `observe` needs it. For one without bounded staleness, it tells in which
-//!                  steps a stale coordinate had none.
+//! @param gradient  the shard's part of this rank's own gradient; {} for adamw and adams. For a
+//! rule
+//!                  without bounded staleness, it tells in which steps a stale coordinate had none.
 //! @param weights   the shard's part; the rule starts from weights + state.weight_residual
 //! @param updated   one new weight per sum, for sparse_all_gather with gather_mode::delta
 //! @param ctx       scratch: single_buffer_moment_rebuild_bytes<Context>(layout)
@@ -43,9 +43,9 @@ void single_buffer_moment_rebuild(Context const& ctx, rebuild_schedule<Context>&
                                   context_span<Context, float const> sums,
                                   moment_state const& state, Gradient const& gradient,
                                   Weights const& weights, context_span<Context, float> updated) {
-  detail::standalone_rebuild::run<detail::rule_of<Rule>>(
-      ctx, schedule, mask, sums, state, detail::read_reals<Context>(gradient),
-      detail::read_reals<Context>(weights), updated);
+  detail::standalone_rebuild::run<Rule>(ctx, schedule, mask, sums, state,
+                                        detail::read_reals<Context>(gradient),
+                                        detail::read_reals<Context>(weights), updated);
 }
 
 //! The same in place: writes the new weights to `weights`, and their rounding error to
@@ -57,13 +57,9 @@ void single_buffer_moment_rebuild(Context const& ctx, rebuild_schedule<Context>&
                                   context_span<Context, float const> sums,
                                   moment_state const& state, Gradient const& gradient,
                                   Weights&& weights) {
-  detail::standalone_rebuild::run<detail::rule_of<Rule>>(
+  detail::standalone_rebuild::run<Rule>(
       ctx, schedule, mask, sums, state, detail::read_reals<Context>(gradient),
       detail::const_span(detail::written_reals<Context>(weights)), std::nullopt);
 }
 
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/single_buffer_moment_rebuild.hpp>
-#endif

@@ -101,7 +101,3 @@ void sparse_all_gather(typename C::context_type const& ctx, C& comm, layout cons
 }
 
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/sparse_all_gather.hpp>
-#endif

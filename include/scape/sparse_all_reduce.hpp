@@ -76,7 +76,3 @@ void sparse_all_reduce(typename C::context_type const& ctx, C& comm, layout cons
 }
 
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/sparse_all_reduce.hpp>
-#endif

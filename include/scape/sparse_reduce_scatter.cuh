@@ -11,7 +11,3 @@
 #include <scape/detail/cuda/unpack.cuh>
 #include <scape/sparse_reduce_scatter.hpp>
 #include <scape/synchronize.cuh>
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/sparse_reduce_scatter.cuh>
-#endif

@@ -95,7 +95,3 @@ void sparse_reduce_scatter(typename C::context_type const& ctx, C& comm, layout 
 }
 
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/sparse_reduce_scatter.hpp>
-#endif

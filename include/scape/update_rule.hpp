@@ -9,7 +9,6 @@
 #include <cstdint>
 #include <string_view>
 
-#include <scape/compat/fields.hpp>
 #include <scape/config.hpp>
 
 namespace scape {
@@ -120,8 +119,7 @@ struct rule_scalars {
   float second_correction = 1;  //!< 1 / sqrt(1 - beta2^t)
   decay first_decay = {};       //!< with damping, slower in all of the tau steps but one
   decay second_decay = {};
-  rebuild_scalars legacy = {};  //!< deprecated
-  bool damped = false;          //!< the optimizer has damping
+  bool damped = false;  //!< the optimizer has damping
   //! Bounds how much of the second moment is replaced per step in which a coordinate waits.
   float idle_weight = 1;
   //! With damping, (1 - beta1^t) / t. A value that covers tau steps gets at least tau times this
@@ -151,8 +149,6 @@ struct rule_scalars {
       idle_weight = early > detail::damped_idle_weight ? early : detail::damped_idle_weight;
       least_weight = static_cast<float>(first / static_cast<double>(t));
     }
-    legacy.first_correction = first_correction;
-    legacy.second_correction = static_cast<float>(1 / second);
   }
 };
 
@@ -178,12 +174,7 @@ struct group_arguments {
 //! over the ranks of (1 - beta1) times the sum of these steps' gradients. `score` says how much it
 //! is worth sending, by magnitude: e is what its owner has not sent, `age` the steps since it was.
 //! With `scores_before_send`, e has the current step's gradient and nothing was taken out of it.
-//! Neither may throw. A rule with a second moment may have a third function, which the owner calls
-//! in every step for what does not arrive then, or arrives after more than one step:
-//!
-//!     static void observe(rule_scalars const&, float h, float& v);
-//!
-//! h is its own gradient, clipped. See docs/cpp/extending.md.
+//! Neither may throw. See docs/cpp/extending.md.
 //!
 //! With damping, the step applies decoupled weight decay to matrices, and `update` gets a
 //! weight_decay of 0 for them. A rule that uses the decay otherwise, such as for an L2 penalty,
@@ -198,6 +189,8 @@ concept update_rule = requires(rule_scalars const& c, group_arguments const& g, 
   { R::scores_before_send } -> std::convertible_to<bool>;
   { R::update(c, g, x, x, out, out, out) } -> std::same_as<void>;
   { R::score(c, x, x, x) } -> std::same_as<float>;
+  // No step calls observe(), so a rule that relies on it would train wrongly.
+  requires !requires { R::observe(c, x, out); };
 };
 
 //! Adds bounded staleness to Rule: the top-k first takes the coordinates that have waited
@@ -210,14 +203,6 @@ struct with_bounded_staleness : Rule {
 
 namespace detail {
 
-//! The rule that runs when a user names R. Only compat/ specializes it.
-template <class R>
-struct recipe {
-  using type = R;
-};
-template <class R>
-using rule_of = typename recipe<R>::type;
-
 template <class R>
 concept bounded_rule = update_rule<R> && R::bounds_staleness;
 
@@ -227,12 +212,6 @@ concept declares_weight_decay = requires {
 };
 template <class R>
 concept decaying_rule = update_rule<R> && R::applies_weight_decay;
-
-template <class R>
-concept observing_rule = update_rule<R> && R::keeps_second_moment &&
-    requires(rule_scalars const& c, float x, float& out) {
-  { R::observe(c, x, out) } -> std::same_as<void>;
-};
 
 }  // namespace detail
 }  // namespace scape

@@ -25,7 +25,7 @@ enum class wire : std::uint8_t { float32, bfloat16, float8, float4, ternary = 5 
 
 namespace detail {
 
-//! By the enumerators' values. 4 has none: programs of earlier releases expect it to be refused.
+//! The formats' names, indexed by the enumerators' values. No format has the value 4.
 inline constexpr std::array<std::string_view, 6> wire_names{"float32", "bfloat16", "float8",
                                                             "float4",  "",         "ternary"};
 
@@ -241,17 +241,8 @@ decltype(auto) with_code(wire format, F&& f) {
   throw std::invalid_argument("scape: there is no such wire");
 }
 
-//! The codes that a pass is compiled for, as its parameter `Codes`: by default all of them.
-struct wire_codes {
-  template <class F>
-  static decltype(auto) with(wire format, F const& f) {
-    return with_code(format, f);
-  }
-};
-
-template <class Codes = wire_codes>
-[[nodiscard]] int shift_of(wire format) {
-  return Codes::with(format, []<class Code>(Code) { return rounding_of<Code>; });
+[[nodiscard]] inline int shift_of(wire format) {
+  return with_code(format, []<class Code>(Code) { return rounding_of<Code>; });
 }
 
 //! The message with the values of a shard of `elements` elements of which `values` are sent: codes,

@@ -139,7 +139,3 @@ class host_buffer {
 };
 
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/workspace.hpp>
-#endif

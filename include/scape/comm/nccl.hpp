@@ -466,7 +466,3 @@ struct scattered_exchange<C> {
 }  // namespace detail
 
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/nccl.hpp>
-#endif

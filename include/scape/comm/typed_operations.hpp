@@ -34,6 +34,9 @@ concept receivable = transportable<T> && !std::is_const_v<T>;
 //! collectives, typed or not, in the same order and with equal counts, types, operators and roots.
 //! A lost or disagreeing peer raises peer_error.
 //!
+//! `handle.ready(context)` advances operations without waiting. Once it is true, the operation is
+//! complete, as after `wait`. It throws what `wait` would throw, but ignores the timeout.
+//!
 //! Host reductions take any stateless operator that does not throw. They combine in rank order and
 //! accumulate 16-bit floats in float, so threads and MPI give bitwise identical results. NCCL takes
 //! std::plus and scape::maximum on its own types, and chooses the order and rounding itself.

@@ -7,7 +7,6 @@
 #include <scape/update_rule.hpp>
 
 namespace scape {
-SCAPE_BEGIN_MODE
 
 //! AdamS (arXiv 2505.16363): the second moment is made from the first one, so none is kept.
 //!
@@ -26,6 +25,7 @@ struct adams {
   static constexpr std::string_view name = "adams";
   static constexpr bool keeps_second_moment = false;
   static constexpr bool scores_before_send = false;
+  static constexpr bool bounds_staleness = true;
 
   SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static void update(rule_scalars const& c,
                                                            group_arguments const& group, float u,
@@ -44,22 +44,6 @@ struct adams {
                                                            float age) noexcept {
     return (m + e) * (1 + age);
   }
-
-#if defined(SCAPE_NO_DEPRECATED)
-  static constexpr bool bounds_staleness = true;
-#else  // compat/adams.hpp adds the bound
-  //! The second moment after one dense step with gradient g, from the moments before it.
-  SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static float second_moment(float beta2,
-                                                                   float one_minus_beta2, float m,
-                                                                   float /*v*/, float g) noexcept {
-    return detail::fmadd(beta2 * m, m, (one_minus_beta2 * g) * g);
-  }
-#endif
 };
 
-SCAPE_END_MODE
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/adams.hpp>
-#endif

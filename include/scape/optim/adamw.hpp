@@ -25,7 +25,7 @@ namespace scape {
 //! plain mean would, or the momentum would build up slowly.
 //! A v of -0 was lost with its rank, and restarts as if all earlier gradients had been like this
 //! one.
-struct single_buffer_adamw {
+struct adamw {
   static constexpr std::string_view name = "adamw";
   static constexpr bool keeps_second_moment = true;
   static constexpr bool scores_before_send = false;
@@ -71,12 +71,4 @@ struct single_buffer_adamw {
   static constexpr float momentum_weight = 0.75F;
 };
 
-#if defined(SCAPE_NO_DEPRECATED)
-using adamw = single_buffer_adamw;
-#endif
-
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/adamw.hpp>
-#endif

@@ -8,7 +8,6 @@
 #include <scape/optim/make_optimizer.cuh>
 
 namespace scape {
-SCAPE_BEGIN_MODE
 
 //! Returns a hierarchical optimizer that allocates on the current device and enqueues its steps on
 //! `stream`. `ranks` and `stream` must outlive it. Throws argument_error if the options are invalid
@@ -24,5 +23,4 @@ template <update_rule Rule, cuda_communicator C, cuda_communicator Between>
   return {ranks, layout, options, where};
 }
 
-SCAPE_END_MODE
 }  // namespace scape

@@ -27,7 +27,6 @@
 #include <scape/optim/sparse_optimizer.hpp>
 
 namespace scape {
-SCAPE_BEGIN_MODE
 
 //! Local rank l of every node works on part l of the flat vector. A step is a dense reduce-scatter
 //! within the node, a sparse_optimizer step on the part between the nodes, and a dense all-gather
@@ -234,10 +233,8 @@ class hierarchical_optimizer {
   //! either all ranks throw or none does.
   static detail::step_config checked(detail::caller op, layout const& whole,
                                      sparse_optimizer_options const& given) {
-    auto const config = detail::internals::configure<inner>(op, given);
+    auto const config = detail::config_of<Rule>(op, given);
     detail::expect_valid(op, whole, config.options);
-    detail::expect(config.own_norm_limit == 0, op,
-                   "clip_norm needs each rank's own gradient; use max_norm");
     return config;
   }
   template <class Bytes>
@@ -374,5 +371,4 @@ requires std::same_as<typename C::context_type, host_context>
   return {ranks, layout, options, host_context{{}, pool}};
 }
 
-SCAPE_END_MODE
 }  // namespace scape

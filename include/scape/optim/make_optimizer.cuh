@@ -8,7 +8,6 @@
 #include <scape/optim/sparse_optimizer.cuh>
 
 namespace scape {
-SCAPE_BEGIN_MODE
 
 //! Returns an optimizer that allocates on the current device and enqueues its steps on `stream`.
 //! `comm` and `stream` must outlive it. Throws argument_error if the options are invalid or if
@@ -23,5 +22,4 @@ template <update_rule Rule, cuda_communicator C>
   return {comm, layout, options, where};
 }
 
-SCAPE_END_MODE
 }  // namespace scape

@@ -83,8 +83,6 @@ struct optimizer_memory {
 
 }  // namespace detail
 
-SCAPE_BEGIN_MODE
-
 //! An optimizer that owns its memory and its execution context, so its common methods need no
 //! context argument. Pass context() to the other methods and to checkpoint_directory. It is not
 //! movable: initialize a member from make_optimizer(), or pass the constructor's arguments to
@@ -180,5 +178,4 @@ requires std::same_as<typename C::context_type, host_context>
   return {comm, layout, options, host_context{{}, pool}};
 }
 
-SCAPE_END_MODE
 }  // namespace scape

@@ -10,7 +10,6 @@
 #include <span>
 #include <string>
 
-#include <scape/compat/fields.hpp>
 #include <scape/detail/mask/masked_shards.hpp>
 #include <scape/detail/primitives/damping_plan.hpp>
 #include <scape/error.hpp>
@@ -55,26 +54,10 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! neighbours share one while a rank sends at most 1 MiB in it.
   int chunks = 0;
 
-  // Initializers depend on the order, so current and deprecated fields alternate from here on. Core
-  // mode refuses a deprecated one that is not at its default; docs/upgrading.md describes them.
-
-  bool legacy_recipe = false;                  //!< deprecated
-  float weight_decay = 0;                      //!< deprecated: use step_arguments::weight_decay
-  bool bias_correction = true;                 //!< of both moments
-  float clip_norm = 0;                         //!< deprecated: use max_norm
-  clip_scope clip = clip_scope::own_gradient;  //!< deprecated
+  bool bias_correction = true;   //!< of both moments
   bool check_agreement = false;  //!< host only, for debugging: expect_agreement() before each step
-  std::int64_t density_ramp_steps = 0;                         //!< deprecated: use ramp_steps
-  statistic_kind statistic = statistic_kind::staleness_aware;  //!< deprecated
-  std::uint64_t seed = 0;                                      //!< deprecated
-  first_mask first = first_mask::dense;                        //!< deprecated
-  age_scaling moment_scaling = age_scaling::sqrt;              //!< deprecated
-  age_scaling step_scaling = age_scaling::sqrt;                //!< deprecated
-  float tau_max = 0;                                           //!< deprecated
-  unmasked_moment unmasked = unmasked_moment::hold;            //!< deprecated
-  nan_policy nan = nan_policy::first;                          //!< where the top-k ranks a NaN
+  nan_policy nan = nan_policy::first;  //!< where the top-k ranks a NaN
   bool statistics = false;  //!< fill mask_overlap and residual_norm of the report (reads 4n bytes)
-  std::int64_t offload_chunk = std::int64_t{1} << 22;  //!< deprecated
   //! make_optimizer takes its device memory from ncclMemAlloc and registers it with the
   //! communicator, or in a hierarchy with that between the nodes, so that NCCL can skip its staging
   //! copies. Equal on all ranks. Needs NCCL 2.23; other communicators, and optimizers on the
@@ -121,18 +104,10 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
 
   //! The exponent of layout::plan at `step`.
   [[nodiscard]] double ramp(std::int64_t step) const noexcept {
-    auto const steps = std::max(ramp_steps, density_ramp_steps);
-    if (step >= steps) return 1;
-    auto const done = static_cast<double>(step) / static_cast<double>(steps);
+    if (step >= ramp_steps) return 1;
+    auto const done = static_cast<double>(step) / static_cast<double>(ramp_steps);
     return ramp_power == 1 ? done : std::pow(done, ramp_power);
   }
-
-  // Defined in compat/options.hpp.
-  SCAPE_DEPRECATED("use {.density = ..., .ramp_steps = ...}")
-  [[nodiscard]] inline static sparse_optimizer_options staleness_aware(double density);
-  SCAPE_DEPRECATED("use the rule published_adams")
-  [[nodiscard]] inline static sparse_optimizer_options literal(double density);
-  inline operator adam_options() const;
 };
 
 struct step_arguments {
@@ -165,14 +140,11 @@ struct micro_batch {
 
 //! Payload bytes this rank received.
 struct step_bytes {
-  std::int64_t values = 0;      //!< of gradients
-  std::int64_t weights = 0;     //!< of changed weights
-  std::int64_t mask = 0;        //!< of the mask that was sent in this step, and of damping's bases
-  std::int64_t control = 0;     //!< of the norm and of the check for Inf and NaN
-  std::int64_t parameters = 0;  //!< deprecated name of `weights`; reports fill both
-  [[nodiscard]] std::int64_t total() const noexcept {
-    return values + (weights != 0 ? weights : parameters) + mask + control;
-  }
+  std::int64_t values = 0;   //!< of gradients
+  std::int64_t weights = 0;  //!< of changed weights
+  std::int64_t mask = 0;     //!< of the mask that was sent in this step, and of damping's bases
+  std::int64_t control = 0;  //!< of the norm and of the check for Inf and NaN
+  [[nodiscard]] std::int64_t total() const noexcept { return values + weights + mask + control; }
 };
 
 //! Wall time of the phases of a step; on a stream, of enqueuing them.
@@ -183,11 +155,8 @@ struct step_milliseconds {
   double rebuild = 0;     //!< norm, clipping and the rule
   double all_gather = 0;  //!< of the weights
   double select = 0;      //!< the next mask
-  double guard = 0;       //!< deprecated name of `check`; reports fill both
-  double mask_wait = 0;   //!< likewise of `mask`
   [[nodiscard]] double total() const noexcept {
-    return (check != 0 ? check : guard) + (mask != 0 ? mask : mask_wait) + reduce_scatter +
-           rebuild + all_gather + select;
+    return check + mask + reduce_scatter + rebuild + all_gather + select;
   }
 };
 
@@ -279,7 +248,3 @@ inline void expect_valid(caller op, layout const& layout, step_arguments const& 
 
 }  // namespace detail
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/options.hpp>
-#endif

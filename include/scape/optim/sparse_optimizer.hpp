@@ -13,12 +13,10 @@
 #include <ostream>
 #include <span>
 #include <string_view>
-#include <type_traits>
 #include <utility>
 
 #include <scape/concepts.hpp>
 #include <scape/detail/optimizer/internals.hpp>
-#include <scape/detail/optimizer/policy.hpp>
 #include <scape/detail/optimizer/serialization.hpp>
 #include <scape/detail/optimizer/state.hpp>
 #include <scape/detail/step/rate_falls.hpp>
@@ -33,12 +31,6 @@ namespace scape {
 
 class checkpoint_directory;
 
-#if defined(SCAPE_NO_DEPRECATED)
-inline namespace core {
-#else
-namespace detail::current {  // compat/sparse_optimizer.hpp adds the deprecated members to it
-#endif
-
 //! Adam-like optimizers whose state is sharded over the ranks, and which send the coordinates that
 //! are worth it. With density 1 and a float32 wire this is the dense optimizer.
 //!
@@ -51,12 +43,10 @@ namespace detail::current {  // compat/sparse_optimizer.hpp adds the deprecated 
 //!
 //! @tparam Rule  adams, adamw, or one of your own: see update_rule
 //! @tparam C     decides where everything is: on the host, or in device memory
-//! @tparam Compat  for compat/ only
 //!
 //! State and scratch are the caller's; after the first steps nothing is allocated. All methods are
 //! collective, except load(), read() and restore(), which ask no peer, and the observers.
-template <class Rule, communicator C, class Compat = void>
-requires update_rule<detail::rule_of<Rule>>
+template <update_rule Rule, communicator C>
 class sparse_optimizer {
  public:
   using context_type = typename C::context_type;
@@ -64,8 +54,8 @@ class sparse_optimizer {
   //! Bytes of the state of one rank.
   [[nodiscard]] static std::size_t storage_bytes(layout const& layout,
                                                  sparse_optimizer_options const& options) {
-    return state_type::storage_bytes(layout,
-                                     policy::configure("sparse_optimizer::storage_bytes", options));
+    return state_type::storage_bytes(
+        layout, detail::config_of<Rule>("sparse_optimizer::storage_bytes", options));
   }
   //! Bytes of the residual, for options.offload_residual.
   [[nodiscard]] static std::size_t residual_bytes(layout const& layout,
@@ -77,15 +67,15 @@ class sparse_optimizer {
   //! after a load may then allocate: see docs/cpp/optimizer.md.
   [[nodiscard]] static std::size_t scratch_bytes(layout const& layout,
                                                  sparse_optimizer_options const& options) {
-    return state_type::scratch_bytes(layout,
-                                     policy::configure("sparse_optimizer::scratch_bytes", options));
+    return state_type::scratch_bytes(
+        layout, detail::config_of<Rule>("sparse_optimizer::scratch_bytes", options));
   }
   //! Bytes of pinned memory that the constructor reserves in a host_staged_communicator, or 0 with
   //! any other communicator. Only a flush, a load or a regroup may need more.
   [[nodiscard]] static std::size_t pinned_bytes(layout const& layout,
                                                 sparse_optimizer_options const& options) {
     if (!detail::stages_through_host<C>) return 0;
-    auto const config = policy::configure("sparse_optimizer::pinned_bytes", options);
+    auto const config = detail::config_of<Rule>("sparse_optimizer::pinned_bytes", options);
     return detail::pinned_bytes<C>({layout, config.options, {}}, config);
   }
 
@@ -94,7 +84,7 @@ class sparse_optimizer {
   //! used for something else, synchronize().
   sparse_optimizer(C& comm, layout layout, sparse_optimizer_options const& options,
                    context_span<C, std::byte> storage, context_span<C, std::byte> residual = {})
-      : sparse_optimizer(policy{}, comm, std::move(layout), options, storage, residual, {}) {}
+      : sparse_optimizer(comm, std::move(layout), options, storage, residual, {}) {}
   sparse_optimizer(sparse_optimizer const&) = delete;
   sparse_optimizer& operator=(sparse_optimizer const&) = delete;
 
@@ -261,7 +251,6 @@ class sparse_optimizer {
     detail::expect(!state_.within_step() || std::ranges::equal(resolved.shares, state_.shares), op,
                    "the shares have changed within a step; set them before its first gradient");
     state_.expect_flush_settable(op, arguments.flush);
-    resolved.weight_decay = policy::weight_decay(op, state_.config, arguments);
     detail::follow_rates(op, ctx, state_, arguments);
     detail::note_arguments(state_, arguments);
     state_.set_shares(op, ctx, resolved.shares);
@@ -297,12 +286,13 @@ class sparse_optimizer {
       state_.order.expect_next(op, idle);
     auto changed = state_.config.options;
     changed.max_norm = max_norm;
-    state_.set_max_norm(state_type::checked(*state_.comm, state_.layout, configure(op, changed)));
+    state_.set_max_norm(
+        state_type::checked(*state_.comm, state_.layout, detail::config_of<Rule>(op, changed)));
   }
   //! Gives each parameter group betas, an epsilon and a bias correction of its own: Rule::update
   //! gets scalars[g] for group g, with u scaled to that beta1. They are in the context's memory,
-  //! must outlive the steps, and are yours to correct() before each update and to save. Scores and
-  //! `observe` keep the options' scalars. Throws argument_error unless there is one per group, or
+  //! must outlive the steps, and are yours to correct() before each update and to save. Scores
+  //! keep the options' scalars. Throws argument_error unless there is one per group, or
   //! if spans have scales, or with options.delay.
   void use_group_scalars(std::span<rule_scalars const> scalars) {
     auto const op = state_.who("sparse_optimizer::use_group_scalars");
@@ -310,8 +300,8 @@ class sparse_optimizer {
     detail::expect_equal(op, "the number of scalars", std::ssize(scalars),
                          state_.layout.parameter_groups(),
                          "give one per parameter group of the layout");
-    detail::expect(!state_.layout.has_scales() && !state_.config.options.legacy_recipe, op,
-                   "this does not work with lr_scale, decay_scale or legacy_recipe");
+    detail::expect(!state_.layout.has_scales(), op,
+                   "this does not work with lr_scale or decay_scale");
     state_.arguments.group_scalars = scalars.data();
   }
 
@@ -355,7 +345,7 @@ class sparse_optimizer {
   //! synchronizes. It neither describes nor waits for a delayed step in flight.
   [[nodiscard]] step_report report(context_type const& ctx) {
     auto result = state_.report;
-    detail::report_state<policy>(result, state_, state_.observe_delivered(ctx));
+    detail::report_state(result, state_, state_.observe_delivered(ctx));
     return result;
   }
   //! This rank's unsent part of every parameter, n elements in the context's memory. Throws
@@ -435,50 +425,34 @@ class sparse_optimizer {
     detail::warn_of_loaded_state(state.loader_);
   }
 
- protected:
-  using policy = std::conditional_t<std::is_void_v<Compat>, detail::current_policy<Rule>, Compat>;
-  using state_type = detail::optimizer_state<C>;
-
-  sparse_optimizer(policy&& hooks, C& comm, layout&& layout,
-                   sparse_optimizer_options const& options, std::span<std::byte> storage,
-                   std::span<std::byte> residual, detail::state_placement const& within)
-      : policy_(std::move(hooks)),
-        state_(
-            comm, std::move(layout),
-            state_type::checked(comm, layout,
-                                configure({"sparse_optimizer", comm.rank(), comm.size()}, options)),
-            within, arena(storage, {"sparse_optimizer", comm.rank(), comm.size()}),
-            arena(residual, {"sparse_optimizer, residual", comm.rank(), comm.size()})) {}
-
-  policy policy_;
-  detail::flat_topology flat_;
-  state_type state_;  // last: it waits for a delayed step, which uses the others
-
  private:
   friend class scape::checkpoint_directory;
   friend detail::internals;
+  using state_type = detail::optimizer_state<C>;
 
-  static detail::step_config configure(detail::caller op, sparse_optimizer_options const& options) {
-    auto const config = policy::configure(op, options);
-    policy::expect_valid(op, config.options);
-    return config;
-  }
+  sparse_optimizer(C& comm, layout&& layout, sparse_optimizer_options const& options,
+                   std::span<std::byte> storage, std::span<std::byte> residual,
+                   detail::state_placement const& within)
+      : state_(comm, std::move(layout),
+               state_type::checked(comm, layout,
+                                   detail::config_of<Rule>(
+                                       {"sparse_optimizer", comm.rank(), comm.size()}, options)),
+               within, arena(storage, {"sparse_optimizer", comm.rank(), comm.size()}),
+               arena(residual, {"sparse_optimizer, residual", comm.rank(), comm.size()})) {}
+
   template <class Topology>
-  [[nodiscard]] detail::optimizer_step<C, policy, Topology> on(detail::caller op,
-                                                               context_type const& ctx,
-                                                               Topology& topology) {
-    return {op, ctx, state_, policy_, topology};
+  [[nodiscard]] detail::optimizer_step<C, Rule, Topology> on(detail::caller op,
+                                                             context_type const& ctx,
+                                                             Topology& topology) {
+    return {op, ctx, state_, topology};
   }
   [[nodiscard]] auto on(detail::caller op, context_type const& ctx) { return on(op, ctx, flat_); }
   [[nodiscard]] loaded_state start_load(context_type const& ctx) {
     return loaded_state(detail::loader_of(state_, ctx));
   }
+
+  detail::flat_topology flat_;
+  state_type state_;  // last: it waits for a delayed step, which uses the others
 };
 
-}  // namespace core, or detail::current
-
 }  // namespace scape
-
-#ifndef SCAPE_NO_DEPRECATED
-#include <scape/compat/sparse_optimizer.hpp>
-#endif

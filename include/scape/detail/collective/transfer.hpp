@@ -84,9 +84,8 @@ class transfer {
 
   //! Packs every shard of `source` and starts the all-to-all. `source` is a from_dense, an
   //! error_feedback, a residual_pointer or a residual_preview. The message for this rank's own
-  //! shard stays local. For an error_feedback, `Codes` lists the wire formats to compile; see
-  //! wire_codes.
-  template <class Codes = wire_codes, class Source>
+  //! shard stays local.
+  template <class Source>
   void start_exchange(context_type const& ctx, transfer_buffers const& buffers,
                       Source const& source, exchange_overlap<context_type> overlap = {}) {
     received_ = {buffers.own.data(), buffers.received.data(), who_.rank, who_.size, sizes_.own};
@@ -99,7 +98,7 @@ class transfer {
       auto const recv = keep_only(round.from, buffers.received, counts.recv);
       message_set const messages{format_, send.data(), trailer, last ? who_.rank - to.first : -1,
                                  buffers.own.data()};
-      pack_shards<Codes>(ctx, shards_.only(to.first, to.last - to.first), messages, source);
+      pack_shards(ctx, shards_.only(to.first, to.last - to.first), messages, source);
       if (last) sent_ = {format_, buffers.others.data(), trailer, who_.rank, buffers.own.data()};
       // Wait only for the round before last, so that the latencies of two rounds overlap.
       wait_for(earlier_, ctx);
@@ -119,10 +118,10 @@ class transfer {
   //! Follows a start_exchange() with error_feedback::only_messages, which left the residual
   //! unchanged. Waits for the all-to-all, and packs the same input again from a `source` without
   //! that flag, which updates the residual.
-  template <class Codes, class Source>
+  template <class Source>
   void pack_again(context_type const& ctx, Source const& source) {
     wait(ctx);
-    pack_shards<Codes>(ctx, shards_, sent_, source);
+    pack_shards(ctx, shards_, sent_, source);
   }
   //! Replaces start_exchange() when several transfers share one all-to-all. Each transfer packs its
   //! messages `stride` bytes apart. The transfer that will be waited for first then calls
@@ -134,7 +133,7 @@ class transfer {
     // slot among those for the peers. So substitute a non-null address.
     auto* const own = buffers.own.empty() ? buffers.others.data() : buffers.own.data();
     sent_ = {format_, buffers.others.data(), 0, who_.rank, own, /*omit_own=*/false, stride};
-    pack_shards<wire_codes>(ctx, shards_, sent_, source);
+    pack_shards(ctx, shards_, sent_, source);
   }
   void start_joint_exchange(context_type const& ctx, std::span<std::byte> send,
                             std::span<std::byte> recv, std::int64_t stride,
@@ -221,26 +220,24 @@ class transfer {
     handle.reset();
   }
 
-  template <class, class T>
+  template <class T>
   void pack_shards(context_type const& ctx, masked_shards const& some, message_set const& messages,
                    from_dense<T> const& source) const {
     pack(who_, ctx, some, messages, from_dense<T>{source.dense + shards_.begin(some.first)});
   }
-  template <class Codes, class Gradient, class Visitor>
+  template <class Gradient, class Visitor>
   void pack_shards(context_type const& ctx, masked_shards const& some, message_set const& messages,
                    error_feedback<Gradient, Visitor> source) const {
     source.gradient = source.gradient + shards_.begin(some.first);
     source.residual += shards_.begin(some.first);
-    pack_with_feedback<Codes>(who_, ctx, some, messages, source);
+    pack_with_feedback(who_, ctx, some, messages, source);
   }
-  template <class>
   void pack_shards(context_type const& ctx, masked_shards const& some, message_set const& messages,
                    residual_pointer source) const {
     (source + shards_.begin(some.first)).visit([&](auto* residual) {
       pack_residual(who_, ctx, some, messages, residual);
     });
   }
-  template <class>
   void pack_shards(context_type const& ctx, masked_shards const& some, message_set const& messages,
                    residual_preview const& source) const {
     residual_pointer const copy{source.room, source.residual.is_float};

@@ -298,9 +298,8 @@ void own_norms(caller who, cuda_context const& ctx, std::span<std::span<T const>
 //! See host/norm.hpp. Scratch memory is sized for a dense step, so a sparse step leaves some
 //! unused. The gradient sums are cached there only if they fit, so caching never needs extra
 //! memory.
-template <class Codes = wire_codes>
-float const* sum_and_measure(caller who, cuda_context const& ctx, masked_shards const& shard,
-                             measure_job const& job, arena& scratch) {
+inline float const* sum_and_measure(caller who, cuda_context const& ctx, masked_shards const& shard,
+                                    measure_job const& job, arena& scratch) {
   auto const tiles = cuda::tile_count(window_count(shard.length(0)));
   auto* const of_tile = scratch.take<double>(tiles).data();
   bool const keeps = job.received.ranks > 1 &&
@@ -309,13 +308,13 @@ float const* sum_and_measure(caller who, cuda_context const& ctx, masked_shards 
   if (job.square != nullptr) {
     auto const blocks = std::max(static_cast<unsigned>(tiles), 1U);
     cuda::tile_sums const out{of_tile, tiles, &job.state->finished_blocks, blocks, job.square};
-    Codes::with(job.format, [&]<class Code>(Code) {
+    with_code(job.format, [&]<class Code>(Code) {
       cuda::launch(who, ctx, cuda::measure<Code>, blocks, cuda::window_threads,
                    cuda::first_entry(shard, job.format), cuda::ranked(shard), job.received, sums,
                    job.age, job.state, out);
     });
   } else if (sums != nullptr) {
-    reduce_messages<Codes>(who, ctx, shard, job.format, job.received, sums);
+    reduce_messages(who, ctx, shard, job.format, job.received, sums);
   }
   return sums;
 }

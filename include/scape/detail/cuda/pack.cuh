@@ -209,10 +209,10 @@ __global__ void __launch_bounds__(window_threads)
 
 }  // namespace cuda
 
-template <class Codes = wire_codes, class Gradient, class Visitor>
+template <class Gradient, class Visitor>
 void pack_with_feedback(caller who, cuda_context const& ctx, masked_shards const& shards,
                         message_set const& messages, error_feedback<Gradient, Visitor> const& in) {
-  Codes::with(messages.format, [&]<class Code>(Code) {
+  with_code(messages.format, [&]<class Code>(Code) {
     cuda::launch_over_shards(who, ctx, shards, messages, cuda::accumulate<Code, Gradient, Visitor>,
                              shards.trained, in);
   });

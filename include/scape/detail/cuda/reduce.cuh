@@ -101,11 +101,10 @@ __global__ void __launch_bounds__(window_threads)
 
 }  // namespace cuda
 
-template <class Codes = wire_codes>
-void reduce_messages(caller who, cuda_context const& ctx, masked_shards const& shard, wire format,
-                     received_messages const& received, float* sums) {
+inline void reduce_messages(caller who, cuda_context const& ctx, masked_shards const& shard,
+                            wire format, received_messages const& received, float* sums) {
   auto const tiles = static_cast<unsigned>(cuda::tile_count(window_count(shard.length(0))));
-  Codes::with(format, [&]<class Code>(Code) {
+  with_code(format, [&]<class Code>(Code) {
     cuda::launch(who, ctx, cuda::sum_selected<Code>, tiles, cuda::window_threads,
                  cuda::first_entry(shard, format), cuda::ranked(shard), shard.skip, received, sums);
   });

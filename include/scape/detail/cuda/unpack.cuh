@@ -72,10 +72,10 @@ __global__ void __launch_bounds__(window_threads, 4)
 
 }  // namespace cuda
 
-template <class Codes = wire_codes, class Sink>
+template <class Sink>
 void unpack(caller who, cuda_context const& ctx, masked_shards const& shards,
             message_set const& messages, Sink const& sink) {
-  Codes::with(messages.format, [&]<class Code>(Code) {
+  with_code(messages.format, [&]<class Code>(Code) {
     cuda::launch_over_shards(who, ctx, shards, messages, cuda::apply<Code, Sink>, messages.omit_own,
                              sink);
   });

@@ -10,7 +10,6 @@
 #include <scape/detail/cuda/reduce.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
 #include <scape/detail/message/replica.hpp>
-#include <scape/detail/update/staleness.hpp>
 #include <scape/detail/update/update.hpp>
 
 namespace scape::detail {
@@ -34,41 +33,20 @@ namespace cuda {
 
 //! Applies the update rule to the elements of a window that one lane handles. They must be visited
 //! in ascending order.
-template <class Rule, class Gradient, class Weights>
+template <class Rule, class Weights>
 struct lane_update {
-  update_job<Gradient, Weights> const& job;
-  mask_word const* trained;
+  update_job<Weights> const& job;
   layout::group_range const* range;
   std::int64_t begin;  //!< the offset of the window in the shard
   window_of<Weights> weights;
 
-  __device__ lane_update(update_job<Gradient, Weights> const& given, mask_word const* trained_bits,
-                         std::int64_t range_count, warp_window const& w)
+  __device__ lane_update(update_job<Weights> const& given, std::int64_t range_count,
+                         warp_window const& w)
       : job(given),
-        trained(trained_bits),
         range(range_of(job.ranges, range_count, w.begin)),
         begin(w.begin),
         weights(window_at(job.weights, w.begin, w.length)) {}
 
-  //! Lets the rule update the second moment from this rank's local gradient, also for unselected
-  //! elements. Synchronize the warp before calling step().
-  __device__ void observe(warp_window const& w) const {
-    if constexpr (observing_rule<Rule>) {
-      auto const gradient = window_at(job.gradient, w.begin, w.length);
-#pragma unroll 1
-      for (int row = 0; row * warp_size < w.length; ++row) {
-        bool const set = w.of_row(row).bits != 0;
-        if (!w.inside(row)) continue;
-        auto const i = w.element(row);
-        auto const tau = job.own.age[i];
-        auto const h =
-            within(static_cast<float>(gradient[i - begin]) * job.state->observed, largest_gradient);
-        if (is_trained(trained, i) && (tau <= longest_silence || h != 0) && !(set && tau == 1)) {
-          Rule::observe(job.state->scalars, h, job.own.v[i]);
-        }
-      }
-    }
-  }
   //! Updates the moments of the window's element at `offset`, and returns its new weight in FP32.
   __device__ float step(int offset, pointee<Weights> weight, float sum) {
     auto const i = begin + offset;
@@ -94,15 +72,14 @@ struct lane_update {
   }
 };
 
-template <class Rule, class Code, class Gradient, class Weights>
+template <class Rule, class Code, class Weights>
 __global__ void __launch_bounds__(window_threads, 3)
-    update(shard_entry shard, ranked_mask ranks, bool const* skip, mask_word const* trained,
-           std::int64_t range_count, update_job<Gradient, Weights> job, encoded_values values) {
+    update(shard_entry shard, ranked_mask ranks, bool const* skip, std::int64_t range_count,
+           update_job<Weights> job, encoded_values values) {
   if (is_skipped(skip)) return;
   constexpr bool whole = Code::bits == 32;
   for_each_window(shard, ranks, [&](warp_window const& w) {
-    lane_update<Rule, Gradient, Weights> lane(job, trained, range_count, w);
-    lane.observe(w);
+    lane_update<Rule, Weights> lane(job, range_count, w);
     if (w.count == 0) return;
     auto const* const sums = window_sums<Code>(w, shard, values.received, values.sums);
     auto const* const at = w.list();
@@ -127,15 +104,13 @@ __global__ void __launch_bounds__(window_threads, 3)
   });
 }
 
-template <class Rule, class Gradient, class Weights>
+template <class Rule, class Weights>
 __global__ void __launch_bounds__(window_threads, 3)
-    update_packed(shard_entry shard, ranked_mask ranks, bool const* skip, mask_word const* trained,
-                  std::int64_t range_count, update_job<Gradient, Weights> job,
-                  packed_values values) {
+    update_packed(shard_entry shard, ranked_mask ranks, bool const* skip, std::int64_t range_count,
+                  update_job<Weights> job, packed_values values) {
   if (is_skipped(skip)) return;
   for_each_window(shard, ranks, [&](warp_window const& w) {
-    lane_update<Rule, Gradient, Weights> lane(job, trained, range_count, w);
-    lane.observe(w);
+    lane_update<Rule, Weights> lane(job, range_count, w);
     auto const* const at = w.list();
     w.for_each_value([&](int r) {
       auto const now = lane.step(at[r], lane.weights[at[r]], values.sums[w.packed + r]);
@@ -152,26 +127,26 @@ template <class Kernel, class Job, class Values>
 void launch_update(caller who, cuda_context const& ctx, Kernel kernel, masked_shards const& shard,
                    shard_entry const& entry, Job const& job, Values const& values) {
   launch(who, ctx, kernel, blocks_for(who, window_count(entry.length), window_warps),
-         window_threads, entry, ranked(shard), shard.skip, shard.trained,
+         window_threads, entry, ranked(shard), shard.skip,
          std::ssize(shard.layout->group_ranges(shard.first)), job, values);
 }
 
 }  // namespace cuda
 
-template <class Rule, class Codes = wire_codes, class Gradient, class Weights>
+template <class Rule, class Weights>
 void update_shard(caller who, cuda_context const& ctx, masked_shards const& shard,
-                  update_job<Gradient, Weights> const& job, encoded_values const& values) {
-  Codes::with(values.format, [&]<class Code>(Code) {
-    cuda::launch_update(who, ctx, cuda::update<Rule, Code, Gradient, Weights>, shard,
+                  update_job<Weights> const& job, encoded_values const& values) {
+  with_code(values.format, [&]<class Code>(Code) {
+    cuda::launch_update(who, ctx, cuda::update<Rule, Code, Weights>, shard,
                         cuda::first_entry(shard, values.format, values.message), job, values);
   });
 }
 
-template <class Rule, class Gradient, class Weights>
+template <class Rule, class Weights>
 void update_shard(caller who, cuda_context const& ctx, masked_shards const& shard,
-                  update_job<Gradient, Weights> const& job, packed_values const& values) {
-  cuda::launch_update(who, ctx, cuda::update_packed<Rule, Gradient, Weights>, shard,
-                      {shard.length(0)}, job, values);
+                  update_job<Weights> const& job, packed_values const& values) {
+  cuda::launch_update(who, ctx, cuda::update_packed<Rule, Weights>, shard, {shard.length(0)}, job,
+                      values);
 }
 
 }  // namespace scape::detail

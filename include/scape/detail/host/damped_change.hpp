@@ -18,7 +18,6 @@ namespace scape::detail {
 
 //! Reads the sparse weight update in a change_source in ascending element order, and decodes each
 //! window (quantization block) only once.
-template <class Codes = wire_codes>
 class change_reader {
  public:
   //! The selected elements of a range within one window.
@@ -69,7 +68,7 @@ class change_reader {
     if (w.count == 0) return;
     w.index = w.begin / window_length;
     list_bits({w.words, at(mask_words(w.length))}, w.count, list_);
-    values_ = decode<Codes>(w, shape_, source_.message[shard_], room_);
+    values_ = decode(w, shape_, source_.message[shard_], room_);
   }
 
   alignas(64) window_values<> room_ = {};
@@ -87,7 +86,7 @@ class change_reader {
 template <class T>
 class changed_tiles {
  public:
-  changed_tiles(change_job<T> const& job, row_pass const& pass, change_reader<>& reader) noexcept
+  changed_tiles(change_job<T> const& job, row_pass const& pass, change_reader& reader) noexcept
       : tiles_(job, pass), job_(job), reader_(reader) {}
 
   SCAPE_NOINLINE void run(std::int64_t first_row, std::int64_t last_row) noexcept {
@@ -101,7 +100,7 @@ class changed_tiles {
   }
 
  private:
-  using piece = change_reader<>::piece;
+  using piece = change_reader::piece;
 
   void change_row(std::int64_t row, float* projections) noexcept {
     std::int64_t const columns = job_.shape.columns, directions = job_.shape.directions;
@@ -155,7 +154,7 @@ class changed_tiles {
 
   row_tiles<T> tiles_;
   change_job<T> const& job_;
-  change_reader<>& reader_;
+  change_reader& reader_;
   read_ahead ahead_;
 };
 
@@ -170,7 +169,7 @@ void apply_damped(caller, host_context const& ctx, masked_shards const& shards,
   auto const n = jobs.back().origin + jobs.back().changed.end - begin;
   ctx.parallel(n, [&](int part, int parts) {
     auto const [first, last] = part_of(n, part, parts);
-    change_reader<> reader(shards, source);
+    change_reader reader(shards, source);
     for (auto const& job : jobs) {
       auto const rows_begun = [&](std::int64_t element) {
         auto const rows =

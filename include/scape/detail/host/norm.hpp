@@ -158,9 +158,8 @@ void own_norms(caller who, host_context const& ctx, std::span<std::span<T const>
 //! Sums the ranks' gradient messages for this rank's shard, and writes the squared norm of the mean
 //! gradient to job.square. A backend may cache the sums in `scratch` and return them for the update
 //! to reuse. The host does not, and returns null.
-template <class Codes = wire_codes>
-float const* sum_and_measure(caller, host_context const& ctx, masked_shards const& shard,
-                             measure_job const& job, arena& scratch) {
+inline float const* sum_and_measure(caller, host_context const& ctx, masked_shards const& shard,
+                                    measure_job const& job, arena& scratch) {
   if (job.square == nullptr) return nullptr;
   *job.square = 0;
   if (job.state->skipped) return nullptr;
@@ -176,7 +175,7 @@ float const* sum_and_measure(caller, host_context const& ctx, masked_shards cons
     alignas(64) window_values<> room;
     alignas(64) window_values<std::uint16_t> ages;
     auto const* const steps = w.load(age, ages);
-    auto const* const sums = sum_messages<Codes>(w, shape, job.received, room);
+    auto const* const sums = sum_messages(w, shape, job.received, room);
     squares[at(w.index)] = square_of_sums(sums, steps, static_cast<int>(w.count), mean, c);
   });
   *job.square = sum_of(squares);

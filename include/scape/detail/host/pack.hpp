@@ -66,11 +66,10 @@ struct census_of_array {
 };
 
 //! Writes a window's values to `to`, which may be `values`, with their outliers clipped.
-template <class Codes>
-SCAPE_COLD void clip_outliers(window const& w, wire format, float const* values,
-                              float* to) noexcept {
+SCAPE_COLD inline void clip_outliers(window const& w, wire format, float const* values,
+                                     float* to) noexcept {
   census_of_array const census{values, w.count};
-  auto const limit = Codes::with(format, [&]<class Code>(Code) {
+  auto const limit = with_code(format, [&]<class Code>(Code) {
     return outlier_limit<Code>(simd::largest_magnitude(values, w.count), census);
   });
   for (std::int64_t i = 0; i < w.lanes(); ++i) to[i] = clipped(values[i], limit);
@@ -79,7 +78,7 @@ SCAPE_COLD void clip_outliers(window const& w, wire format, float const* values,
 //! Quantizes a window's selected residuals into `message`, and leaves their quantization error in
 //! the residual. It also prefetches the next window, so that memory loads overlap with
 //! quantization.
-template <class Codes, class T>
+template <class T>
 void send_window(window const& w, T* residual, message_shape const& shape, std::byte* message,
                  bool clips_outliers) noexcept {
   alignas(64) window_values<> sent;
@@ -88,11 +87,11 @@ void send_window(window const& w, T* residual, message_shape const& shape, std::
   alignas(64) window_values<> widened;
   auto const* u = as_floats(w.load<T>(residual, taken), w.lanes(), widened);
   prefetch_next_window<1, 4>(residual + w.begin);
-  encode<Codes>(w, u, sent, shape, message);
+  encode(w, u, sent, shape, message);
   if (clips_outliers && shape.scaled && may_reach(least_outlier, w, u, shape, message)) {
-    clip_outliers<Codes>(w, shape.format, u, widened);
+    clip_outliers(w, shape.format, u, widened);
     u = widened;
-    encode<Codes>(w, u, sent, shape, message);
+    encode(w, u, sent, shape, message);
   }
   prefetch_next_window<2, 4>(residual + w.begin);
   for (std::int64_t i = 0; i < w.lanes(); ++i) rest[i] = static_cast<T>(rest_of(u[i], sent[i]));
@@ -106,7 +105,7 @@ concept visits_ages = requires(Visitor const& v) {
 };
 
 //! Accumulates the gradient into the residual and moves the selected part into the messages.
-template <class Codes = wire_codes, class Gradient, class Visitor>
+template <class Gradient, class Visitor>
 void pack_with_feedback(caller, host_context const& ctx, masked_shards const& shards,
                         message_set const& messages, error_feedback<Gradient, Visitor> const& in) {
   if (is_skipped(shards.skip)) return;
@@ -132,7 +131,7 @@ void pack_with_feedback(caller, host_context const& ctx, masked_shards const& sh
               for (auto i = first; i < last; ++i) visit(i, g[i - begin]);
             });
       }
-      if (w.count > 0) send_window<Codes>(local, e, m.shape, m.data, in.clips_outliers);
+      if (w.count > 0) send_window(local, e, m.shape, m.data, in.clips_outliers);
     });
   });
 }
@@ -146,7 +145,7 @@ void pack_residual(caller, host_context const& ctx, masked_shards const& shards,
   for_each_message(shards, messages, [&](shard_message const& m) {
     auto* const e = residual + shards.begin(m.shard);
     windows(ctx, shards.block(m.shard), shards.length(m.shard)).for_each([&](window const& w) {
-      if (w.count > 0) send_window<wire_codes>(w, e, m.shape, m.data, true);
+      if (w.count > 0) send_window(w, e, m.shape, m.data, true);
     });
   });
 }

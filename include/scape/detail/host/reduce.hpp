@@ -16,16 +16,16 @@ namespace scape::detail {
 
 //! Decodes one window of every rank's message and sums the values in rank order. Returns the sums,
 //! which are in `room`; with a single rank the result may point into its message instead.
-template <class Codes = wire_codes>
-float const* sum_messages(window const& w, message_shape const& shape,
-                          received_messages const& received, float* SCAPE_RESTRICT room) noexcept {
-  if (received.ranks == 1) return decode<Codes>(w, shape, received.from(0), room);
+inline float const* sum_messages(window const& w, message_shape const& shape,
+                                 received_messages const& received,
+                                 float* SCAPE_RESTRICT room) noexcept {
+  if (received.ranks == 1) return decode(w, shape, received.from(0), room);
   alignas(64) window_values<> rooms[2];
-  auto const* const first = decode<Codes>(w, shape, received.from(0), rooms[0]);
-  auto const* const second = decode<Codes>(w, shape, received.from(1), rooms[1]);
+  auto const* const first = decode(w, shape, received.from(0), rooms[0]);
+  auto const* const second = decode(w, shape, received.from(1), rooms[1]);
   for (std::int64_t i = 0; i < w.lanes(); ++i) room[i] = first[i] + second[i];
   for (int r = 2; r < received.ranks; ++r) {
-    auto const* const more = decode<Codes>(w, shape, received.from(r), rooms[0]);
+    auto const* const more = decode(w, shape, received.from(r), rooms[0]);
     for (std::int64_t i = 0; i < w.lanes(); ++i) room[i] += more[i];
   }
   return room;
@@ -33,15 +33,14 @@ float const* sum_messages(window const& w, message_shape const& shape,
 
 //! Sums the ranks' messages for a single shard, and writes one value per selected element to
 //! `sums`.
-template <class Codes = wire_codes>
-void reduce_messages(caller, host_context const& ctx, masked_shards const& shard, wire format,
-                     received_messages const& received, float* sums) {
+inline void reduce_messages(caller, host_context const& ctx, masked_shards const& shard,
+                            wire format, received_messages const& received, float* sums) {
   if (is_skipped(shard.skip)) return;
   message_shape const shape(format, shard.length(0), shard.count(0));
   windows(ctx, shard.mask, shard.length(0)).for_each_unlisted([&](window const& w) {
     if (w.count == 0) return;
     alignas(64) window_values<> room;
-    std::copy_n(sum_messages<Codes>(w, shape, received, room), w.count, sums + w.packed);
+    std::copy_n(sum_messages(w, shape, received, room), w.count, sums + w.packed);
   });
 }
 

@@ -33,7 +33,7 @@ void apply_window(window const& w, std::int64_t begin, std::int64_t packed, floa
 //! Adds a message's values to FP32 data with vector instructions, or returns false without doing
 //! anything if that would not be faster. Windows that are partial or span several tensors go to the
 //! fallback listed(window).
-template <class Codes, permutable Dense, class Listed>
+template <permutable Dense, class Listed>
 bool add_by_vectors(host_context const& ctx, masked_shards const& shards, shard_message const& m,
                     apply_to<Dense> const& sink, Listed const& listed) {
   // For float32, decode() may return a pointer into the message, and expand_add() would read past
@@ -42,7 +42,7 @@ bool add_by_vectors(host_context const& ctx, masked_shards const& shards, shard_
   if (!pays_to_permute<Dense>(shards, m.shard)) return false;
   auto const add = [&](window const& w, float* to) {
     alignas(64) float room[window_length + vector_lanes];
-    simd::expand_add(w.words, decode<Codes>(w, m.shape, m.data, room), to);
+    simd::expand_add(w.words, decode(w, m.shape, m.data, room), to);
   };
   windows(ctx, shards.block(m.shard), shards.length(m.shard))
       .for_each_whole(sink.dense + shards.begin(m.shard), add, listed);
@@ -50,7 +50,7 @@ bool add_by_vectors(host_context const& ctx, masked_shards const& shards, shard_
 }
 
 //! Calls sink(element, packed index, value) for every selected element.
-template <class Codes = wire_codes, class Sink>
+template <class Sink>
 void unpack(caller, host_context const& ctx, masked_shards const& shards,
             message_set const& messages, Sink const& sink) {
   if (is_skipped(shards.skip)) return;
@@ -59,11 +59,11 @@ void unpack(caller, host_context const& ctx, masked_shards const& shards,
     auto const listed = [&](window const& w) {
       if (w.count == 0) return;
       alignas(64) window_values<> room;
-      apply_window(w, shards.begin(m.shard), m.packed + w.packed,
-                   decode<Codes>(w, m.shape, m.data, room), sink);
+      apply_window(w, shards.begin(m.shard), m.packed + w.packed, decode(w, m.shape, m.data, room),
+                   sink);
     };
-    if constexpr (requires { add_by_vectors<Codes>(ctx, shards, m, sink, listed); }) {
-      if (add_by_vectors<Codes>(ctx, shards, m, sink, listed)) return;
+    if constexpr (requires { add_by_vectors(ctx, shards, m, sink, listed); }) {
+      if (add_by_vectors(ctx, shards, m, sink, listed)) return;
     }
     for_each_window(ctx, shards, m.shard, sink, listed);
   });

@@ -49,26 +49,6 @@ void for_each_group(window const& w, std::span<layout::group_range const> ranges
   }
 }
 
-//! Lets the rule update the second moment `v` from this rank's local gradient, for one window.
-//! `gradient` points to the start of the window, and the other arrays to the start of the shard.
-template <class Rule, class T>
-void observe(window const& w, step_state const& state, mask_word const* trained,
-             T const* SCAPE_RESTRICT gradient, std::uint16_t const* SCAPE_RESTRICT age,
-             float* SCAPE_RESTRICT v) noexcept {
-  auto const& c = state.scalars;
-  auto const scale = state.observed;
-  auto const begin = w.begin;
-  for_each_trained(w, trained, [=, &c](std::int64_t first, std::int64_t last) {
-    for (auto i = first; i < last; ++i) {
-      auto const h = within(static_cast<float>(gradient[i - begin]) * scale, largest_gradient);
-      auto seen = v[i];
-      Rule::observe(c, h, seen);
-      bool const counts = static_cast<int>(age[i] <= longest_silence) | static_cast<int>(h != 0);
-      v[i] = select(counts, seen, v[i]);
-    }
-  });
-}
-
 template <class Rule>
 void update_run(rule_scalars const& SCAPE_RESTRICT c, group_arguments const& SCAPE_RESTRICT group,
                 float mean, std::int64_t n, float const* SCAPE_RESTRICT sums,
@@ -114,18 +94,18 @@ void store_weights(window const& w, bool whole, float const* SCAPE_RESTRICT sent
 
 //! Reads a window's summed gradients and writes its new weights, for encoded messages or plain
 //! floats.
-template <class Values, class Codes>
+template <class Values>
 struct window_io;
 
-template <class Codes>
-struct window_io<encoded_values, Codes> {
+template <>
+struct window_io<encoded_values> {
   encoded_values values;
   message_shape shape;
 
   window_io(encoded_values const& encoded, masked_shards const& shard)
       : values(encoded), shape(encoded.format, shard.length(0), shard.count(0)) {}
   float const* read_sums(window const& w, float* room) const noexcept {
-    return sum_messages<Codes>(w, shape, values.received, room);
+    return sum_messages(w, shape, values.received, room);
   }
   template <class Weight, class Weights>
   SCAPE_NOINLINE void write(window const& w, float const* now, Weight const* replica,
@@ -134,21 +114,21 @@ struct window_io<encoded_values, Codes> {
     bool const whole = shape.format == wire::float32;
     for (std::int64_t i = 0; !whole && i < w.lanes(); ++i)
       delta[i] = change(false, replica[i], now[i]);
-    encode<Codes>(w, whole ? now : delta, sent, shape, values.message);
+    encode(w, whole ? now : delta, sent, shape, values.message);
     if (has_half_range<Weight> && !whole &&
         may_reach(least_risky<Weight>(false), w, delta, shape, values.message)) {
       for (std::int64_t i = 0; i < w.count; ++i) {
-        delta[i] = without_overflow(static_cast<float>(replica[i]), delta[i],
-                                    shift_of<Codes>(shape.format));
+        delta[i] =
+            without_overflow(static_cast<float>(replica[i]), delta[i], shift_of(shape.format));
       }
-      encode<Codes>(w, delta, sent, shape, values.message);
+      encode(w, delta, sent, shape, values.message);
     }
     store_weights(w, whole, sent, now, replica, weights, rest);
   }
 };
 
-template <class Codes>
-struct window_io<packed_values, Codes> {
+template <>
+struct window_io<packed_values> {
   packed_values values;
 
   window_io(packed_values const& packed, masked_shards const&) : values(packed) {}
@@ -173,27 +153,16 @@ SCAPE_ALWAYS_INLINE void prefetch_state(window const& w, Job const& job) noexcep
 
 //! Applies the update rule to the selected elements of this rank's shard, and resets their
 //! staleness to 0. The staleness counters must already include this step.
-template <class Rule, class Codes = wire_codes, class Gradient, class Weights, class Values>
+template <class Rule, class Weights, class Values>
 void update_shard(caller, host_context const& ctx, masked_shards const& shard,
-                  update_job<Gradient, Weights> const& job, Values const& values) {
+                  update_job<Weights> const& job, Values const& values) {
   using weight = pointee<Weights>;
   if (is_skipped(shard.skip)) return;
   auto const ranges = shard.layout->group_ranges(shard.first);
   auto const own = job.own;
   auto const weights = job.weights;
-  window_io<Values, Codes> const io(values, shard);
+  window_io<Values> const io(values, shard);
   windows(ctx, shard.mask, shard.length(0)).for_each([&](window const& w) {
-    alignas(64) window_values<> unobserved;
-    bool const observes =
-        observing_rule<Rule> && !(w.dense() && all_one(own.age + w.begin, w.length));
-    if constexpr (observing_rule<Rule>) {
-      if (observes) {
-        std::copy_n(w.load<float>(own.v, unobserved), w.lanes(), unobserved);
-        alignas(64) window_values<pointee<Gradient>> gradient;
-        observe<Rule>(w, *job.state, shard.trained,
-                      read_window(job.gradient, w.begin, w.length, gradient), own.age, own.v);
-      }
-    }
     prefetch_state<0>(w, job);
     if (w.count == 0) return;
     alignas(64) window_values<> u, room[4];
@@ -206,10 +175,6 @@ void update_shard(caller, host_context const& ctx, masked_shards const& shard,
     auto* const v = Rule::keeps_second_moment ? copied(w, own.v, room[1]) : room[1];
     prefetch_state<2>(w, job);
     auto const* const tau = w.load(own.age, ages);
-    for (std::int64_t i = 0; observes && i < n; ++i) {
-      // At staleness 1 the update sees the whole gradient, so undo observe()'s change to v.
-      v[i] = tau[i] == 1 ? unobserved[i] : v[i];
-    }
     auto const* const replica =
         job.old_weights == nullptr ? w.load<weight>(weights, old) : padded(w, job.old_weights, old);
     auto* const now = room[2];

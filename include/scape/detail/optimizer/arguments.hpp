@@ -23,9 +23,8 @@ class stored_arguments {
   static void add_storage(workspace_size& size, layout const& l) {
     size.add<group_arguments>(l.parameter_groups());
   }
-  stored_arguments(caller op, layout const& l, float weight_decay, arena& memory)
-      : stored_(memory.take<group_arguments>(l.parameter_groups())),
-        staged_(stored_.size(), group_arguments{.weight_decay = weight_decay}) {
+  stored_arguments(caller op, layout const& l, arena& memory)
+      : stored_(memory.take<group_arguments>(l.parameter_groups())), staged_(stored_.size()) {
     runtime<Context>::copy(op, stored_.data(), staged_.data(), stored_.size_bytes());
   }
 

@@ -8,7 +8,6 @@
 #include <cstdint>
 #include <string_view>
 
-#include <scape/compat/fields.hpp>
 #include <scape/detail/message/residual.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>
@@ -26,25 +25,14 @@ struct step_config {
   bool keeps_second_moment = false;
   bool scores_before_send = false;
   bool bounds_staleness = false;
-  bool observes = false;
   bool rule_decays_matrices = false;  //!< If so, damping's pass applies no weight decay.
   //! Whether the backend's passes use fused multiply-add, which affects rounding.
   bool fuses_products = has_fused_multiply_add;
 
-  // The remaining fields keep their defaults unless the deprecated options of compat/ are used.
-  //! The number of past masks that mask_history keeps.
-  int kept_masks = options.statistics ? 2 : 0;
-  std::int64_t dense_calls =
-      options.damping > 0 ? 0 : options.lag;  //!< the number of initial dense steps
-  //! Whether each of the first `lag` steps selects its own mask, instead of sending everything.
-  bool selects_first_masks = false;
-  //! Whether the step counter advances after the top-k, instead of before the update.
-  bool counts_step_last = false;
-  bool observers_wait_for_masks = false;
-  float own_norm_limit = 0;       //!< If positive, overrides the result of own_norm_bound().
-  std::uint64_t fingerprint = 0;  //!< A hash of further settings that all ranks must share.
-  rebuild_scalars legacy_scalars = {};
-
+  //! Returns the number of initial steps that send everything, because no mask has arrived yet.
+  [[nodiscard]] std::int64_t dense_calls() const noexcept {
+    return options.damping > 0 ? 0 : options.lag;
+  }
   [[nodiscard]] std::int64_t delay_start() const noexcept {
     if (options.delay_start >= 0) return options.delay_start;
     return options.ramp_steps > 0 ? options.ramp_steps : 0;
@@ -74,17 +62,15 @@ struct step_config {
   //! Returns the most values per shard that the first sparse delayed step sends.
   [[nodiscard]] SCAPE_COLD std::int64_t most_delayed(layout const& l) const {
     return largest_count(
-        l.plan(options.density, options.ramp(std::max(delay_start(), dense_calls))));
+        l.plan(options.density, options.ramp(std::max(delay_start(), dense_calls()))));
   }
   //! Whether a shard's owner stores the difference between its exact weights and the model's
   //! weights, which rounding and quantization cause.
   [[nodiscard]] bool keeps_weights() const noexcept {
     return options.master_weights || options.format != wire::float32;
   }
-  //! Whether a sharp fall of a rate scales that difference. Deprecated options keep their bits.
-  [[nodiscard]] bool follows_rates() const noexcept {
-    return options.format != wire::float32 && fingerprint == 0;
-  }
+  //! Whether a sharp fall of a rate scales that difference.
+  [[nodiscard]] bool follows_rates() const noexcept { return options.format != wire::float32; }
   [[nodiscard]] residual_pointer residual_type() const noexcept {
     return residual_of(options.residual_format);
   }
@@ -95,7 +81,6 @@ struct step_config {
   }
   //! The bound on the norm of a rank's own gradient; 0 if there is none.
   [[nodiscard]] double own_norm_bound(layout const& l) const {
-    if (own_norm_limit > 0) return double{own_norm_limit};
     return is_lossy(l) ? double{options.max_norm} * l.shards() : 0;
   }
 };
@@ -105,11 +90,8 @@ struct step_config {
 inline void expect_fit_for_buckets(caller op, step_config const& config) {
   auto const& o = config.options;
   expect(o.lag >= 1, op, "buckets need a lag of 1 or more, so that the mask precedes the gradient");
-  expect(config.fingerprint == 0 && !config.counts_step_last, op,
-         "buckets do not work with deprecated options");
-  expect(
-      config.bounds_staleness && !config.observes, op,
-      "buckets need a rule with bounded staleness and without observe(), such as adamw or adams");
+  expect(config.bounds_staleness, op,
+         "buckets need a rule with bounded staleness, such as adamw or adams");
   expect(!o.check_agreement, op, "check_agreement does not work with buckets");
 }
 
@@ -118,30 +100,22 @@ inline void expect_fit_for_buckets(caller op, step_config const& config) {
 SCAPE_COLD inline void expect_fit_for_delay(caller op, step_config const& config) {
   auto const& o = config.options;
   expect(o.lag == 1, op, "delay needs a lag of 1: the mask is sent with the weight update");
-  expect(config.fingerprint == 0 && !config.counts_step_last, op,
-         "delay does not work with deprecated options");
-  expect(config.bounds_staleness && !config.observes, op,
-         "delay needs a rule with bounded staleness and without observe(), such as adamw or adams");
+  expect(config.bounds_staleness, op,
+         "delay needs a rule with bounded staleness, such as adamw or adams");
   expect(!o.check_agreement && !o.statistics, op,
          "check_agreement and statistics wait for each step, so they do not work with delay");
 }
 
-//! Throws argument_error for settings that do not work with damping. The damped gradient exists
-//! only in the residual, so a rule's observe() cannot read it.
-SCAPE_COLD inline void expect_fit_for_damping(caller op, step_config const& config) {
-  expect(config.fingerprint == 0 && !config.counts_step_last, op,
-         "damping does not work with deprecated options");
-  expect(!config.observes, op, "damping needs a rule without observe(), such as adamw or adams");
-}
-
+//! Throws argument_error for invalid options that memory sizes depend on. expect_valid() checks the
+//! others.
 template <update_rule Rule>
-[[nodiscard]] step_config config_of(sparse_optimizer_options const& options) {
+[[nodiscard]] step_config config_of(caller op, sparse_optimizer_options const& options) {
+  expect_valid_sizes(op, options);
   return {options,
           Rule::name,
           Rule::keeps_second_moment,
           Rule::scores_before_send,
           bounded_rule<Rule>,
-          observing_rule<Rule>,
           decaying_rule<Rule>};
 }
 

@@ -6,7 +6,6 @@
 
 #include <algorithm>
 #include <cstdint>
-#include <limits>
 #include <span>
 #include <vector>
 
@@ -23,7 +22,7 @@ namespace scape::detail {
 class density_schedule {
  public:
   density_schedule(layout const& l, step_config const& config)
-      : layout_(&l), options_(&config.options), dense_until_(config.dense_calls) {}
+      : layout_(&l), options_(&config.options), dense_until_(config.dense_calls()) {}
 
   SCAPE_NOINLINE void plan(std::int64_t call, send_plan& result) const {
     auto const loaded = call - loaded_from_;
@@ -42,7 +41,6 @@ class density_schedule {
                                            loaded_from_ + std::ssize(loaded_), flush_ + 1});
   }
 
-  void send_everything() noexcept { dense_until_ = std::numeric_limits<std::int64_t>::max(); }
   void set_flush(std::int64_t call, bool wanted) noexcept { flush_ = wanted ? call : -1; }
   [[nodiscard]] bool flushes(std::int64_t call) const noexcept { return call == flush_; }
 

@@ -7,8 +7,6 @@
 #include <cstddef>
 #include <utility>
 
-#include <scape/error.hpp>
-
 namespace scape::detail {
 
 struct internals {
@@ -42,16 +40,12 @@ struct internals {
   //! Calls the private constructor, which can build an optimizer for one rank's part of a model.
   template <class Optimizer, class... Arguments>
   static Optimizer make(Arguments&&... arguments) {
-    return Optimizer(typename Optimizer::policy{}, std::forward<Arguments>(arguments)...);
+    return Optimizer(std::forward<Arguments>(arguments)...);
   }
   //! Returns the optimizer_step through which the caller can run the optimizer's phases.
   template <class Optimizer, class... Arguments>
   static auto step_of(Optimizer& optimizer, Arguments&&... arguments) {
     return optimizer.on(arguments...);
-  }
-  template <class Optimizer, class Options>
-  static auto configure(caller op, Options const& options) {
-    return Optimizer::configure(op, options);
   }
 };
 

@@ -24,10 +24,10 @@ struct shift_mask_word {
   step_state const* state;
   mask_word const* current;
   mask_word* last;
-  mask_word* previous;  //!< Receives the old value of `last`, unless it is null.
+  mask_word* previous;  //!< Receives the old value of `last`.
   SCAPE_HOST_DEVICE void operator()(std::int64_t w) const {
     if (state->skipped) return;
-    if (previous != nullptr) previous[w] = last[w];
+    previous[w] = last[w];
     last[w] = current[w];
   }
 };
@@ -38,19 +38,18 @@ template <class Context>
 class mask_history {
  public:
   static void add_storage(workspace_size& size, layout const& l, step_config const& config) {
-    size.add<mask_word>(config.kept_masks * l.mask_words());
+    size.add<mask_word>(config.options.statistics ? 2 * l.mask_words() : 0);
   }
   mask_history(layout const& l, step_config const& config, arena& memory)
-      : storage_(memory.take<mask_word>(config.kept_masks * l.mask_words())),
+      : storage_(memory.take<mask_word>(config.options.statistics ? 2 * l.mask_words() : 0)),
         words_(storage_.empty() ? 0 : at(l.mask_words())) {}
 
-  [[nodiscard]] std::span<mask_word> last() const noexcept { return storage_.first(words_); }
   void clear(caller who) const { runtime<Context>::clear(who, std::as_writable_bytes(storage_)); }
   void push(caller who, Context const& ctx, step_state const* state, mask_word const* mask) const {
     if (words_ == 0) return;
-    auto* const previous = storage_.size() > words_ ? storage_.data() + words_ : nullptr;
-    runtime<Context>::for_each_index(who, ctx, std::ssize(last()),
-                                     shift_mask_word{state, mask, storage_.data(), previous});
+    runtime<Context>::for_each_index(
+        who, ctx, std::ssize(storage_) / 2,
+        shift_mask_word{state, mask, storage_.data(), storage_.data() + words_});
   }
 
   //! Fills mask_overlap and residual_norm. Needs options.statistics, and the step to be complete.

@@ -29,15 +29,12 @@ template <communicator C>
   report.bytes.weights -= seals;
   auto const n = s.layout.size();
   report.density = n == 0 ? 0 : static_cast<double>(sent) / static_cast<double>(n);
-  report.bytes.parameters = report.bytes.weights;
-  report.milliseconds.guard = report.milliseconds.check;
-  report.milliseconds.mask_wait = report.milliseconds.mask;
   return report;
 }
 
 //! Fills in the report's skip decision, clip factor, gradient norm and statistics. `state` is the
 //! step_state after the step, in host memory.
-template <class Policy, communicator C>
+template <communicator C>
 void report_state(step_report& report, optimizer_state<C> const& s, step_state const& state) {
   auto const& options = s.config.options;
   report.skipped = state.skipped;
@@ -49,18 +46,17 @@ void report_state(step_report& report, optimizer_state<C> const& s, step_state c
     s.history.measure(s.who("sparse_optimizer::report"), s.arrays.residual, s.layout.size(),
                       report);
   }
-  Policy::amend_report(report, s.config, state);
 }
 
 //! Makes the skip decision, norm and clip factor of the step being applied visible to the trainer.
 //! `calls` is the number of steps that the trainer has ended, including skipped ones.
-template <class Policy, communicator C>
+template <communicator C>
 void report_outcome(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                     std::int64_t calls) {
   using state_type = optimizer_state<C>;
   if (s.delay)
     state_type::runtime::run(op, ctx, show_outcome{s.arrays.state, s.trainer_state(), calls});
-  if constexpr (state_type::on_host) report_state<Policy>(s.report, s, *s.arrays.state);
+  if constexpr (state_type::on_host) report_state(s.report, s, *s.arrays.state);
 }
 
 }  // namespace scape::detail

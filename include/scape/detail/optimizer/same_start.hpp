@@ -27,9 +27,10 @@ namespace scape::detail {
 struct start_record {
   std::array<double, 10> numbers;
   std::array<std::int32_t, 12> settings;
-  std::array<std::uint64_t, 6> hashes;
+  std::array<std::uint64_t, 5> hashes;
   std::uint64_t id = 0;       //!< for the lineage; that of the first rank counts
   std::uint64_t machine = 0;  //!< see hints::machine()
+  std::uint64_t padding = 0;
   seal proof = {};
   static constexpr std::size_t masks = 3;  //!< of the hashes
 };
@@ -66,8 +67,7 @@ template <class Context>
            o.buckets, static_cast<std::int32_t>(o.residual_format), o.delay, o.damping,
            o.damping > 0 && config.fuses_products},
           {hash_of<host_context>(who, std::as_bytes(std::span(config.rule))), l.fingerprint(),
-           hash_of<host_context>(who, std::as_bytes(groups)), masks_hash, weights_hash,
-           config.fingerprint}};
+           hash_of<host_context>(who, std::as_bytes(groups)), masks_hash, weights_hash}};
 }
 
 //! Throws argument_error for a field that differs on `rank`, with both values if `tell`.
@@ -100,8 +100,7 @@ SCAPE_COLD inline void expect_same_records(caller who, start_record const& own,
                      "bias_correction", "format", "buckets", "residual_format", "delay", "damping",
                      "use of fused multiply-add in damping (-mfma)"},
           &start_record::settings, true);
-  compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights",
-                     "deprecated options"},
+  compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights"},
           &start_record::hashes, false);
 }
 

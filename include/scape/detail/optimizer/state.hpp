@@ -95,7 +95,6 @@ struct optimizer_state : optimizer_shape {
            "step");
     if (config.options.buckets > 0) expect_fit_for_buckets(op, config);
     if (config.options.delay > 0) expect_fit_for_delay(op, config);
-    if (config.options.damping > 0) expect_fit_for_damping(op, config);
     config.fuses_products = config.fuses_products || !on_host;
     return config;
   }
@@ -111,11 +110,10 @@ struct optimizer_state : optimizer_shape {
                            : scratch_bytes(layout, config, within)),
         arrays(sharded(), config, comm->rank(), storage, offloaded),
         masks(*comm, sharded(), config.options.lag, storage),
-        arguments(who(), layout, config.options.weight_decay, storage),
+        arguments(who(), layout, storage),
         history(sharded(), config, storage),
         tables(model(), storage),
-        hasher(who(), model(), storage),
-        spare(storage) {
+        hasher(who(), model(), storage) {
     expect(!config.options.bfloat16_node_sums || within.model != nullptr, who(),
            "bfloat16_node_sums needs a hierarchy");
     expect(!config.options.overlap_node_sums || within.model != nullptr, who(),
@@ -123,27 +121,27 @@ struct optimizer_state : optimizer_shape {
     buckets.reserve(where.runs.size());
     for (auto const& l : bucket_layouts()) {
       buckets.emplace_back(who(), l, config, buckets.empty() ? nullptr : &buckets.back(),
-                           where.runs[buckets.size()].begin, spare);
+                           where.runs[buckets.size()].begin, storage);
     }
     if (config.options.buckets > 0) {
-      intake =
-          std::make_unique<tensor_intake<C>>(who(), *this, buckets, config, arrays.residual, spare);
+      intake = std::make_unique<tensor_intake<C>>(who(), *this, buckets, config, arrays.residual,
+                                                  storage);
     }
     expect(!config.options.register_memory || registration<C>::contains(*comm, arrays.state), who(),
            "register_memory needs make_optimizer; register memory of your own with "
            "ncclCommRegister");
     if (config.options.delay > 0) {
       static_cast<void>(comm_lock::of(who(), *comm));
-      delay = std::make_unique<delay_state<C>>(who(), *this, config, spare);
+      delay = std::make_unique<delay_state<C>>(who(), *this, config, storage);
     }
     if (config.rule_decays_matrices) {
       for (auto& m : matrices) m.decay_scale = 0;
     }
-    if (config.options.damping > 0) damping = std::make_unique<damper<C>>(who(), matrices, spare);
+    if (config.options.damping > 0) damping = std::make_unique<damper<C>>(who(), matrices, storage);
     if (damping && !damping->plan().has_bases() && where.part.count == 1 &&
         within.slice_begins.empty())
       warn(who(), "damping finds no span with at least 4 rows and columns, and damps nothing");
-    if (intake) intake->take_workspace(who(), bucket_layouts(), config, spare, own_workspace);
+    if (intake) intake->take_workspace(who(), bucket_layouts(), config, storage, own_workspace);
     if (intake && delay) delay->use_workspace(*intake, config);
     // Create the failure flag now and not in a step, since that may allocate pinned memory.
     if constexpr (seals_messages<C>) {
@@ -250,9 +248,7 @@ struct optimizer_state : optimizer_shape {
   }
   //! Whether the step counter advances after the top-k. Otherwise it advances before the update,
   //! which saves a kernel launch.
-  [[nodiscard]] bool counts_last() const noexcept {
-    return !intake && (on_host || config.counts_step_last);
-  }
+  [[nodiscard]] bool counts_last() const noexcept { return !intake && on_host; }
   [[nodiscard]] bool needs_own_norm() const {
     return options().skip_nonfinite || own_norm_bound != 0;
   }
@@ -346,7 +342,6 @@ struct optimizer_state : optimizer_shape {
                      .bias_correction = o.bias_correction,
                      .notice = notices.address(op)};
     if (binding.audits) fresh.drift = new_drift_check(op);
-    fresh.scalars.legacy = config.legacy_scalars;
     runtime::copy(op, arrays.state, &fresh, sizeof(fresh));
     if (delay) {
       runtime::copy(op, delay->trainer_state, &fresh, sizeof(fresh));
@@ -478,7 +473,6 @@ struct optimizer_state : optimizer_shape {
   }
   //! Waits for all enqueued work, and returns a host copy of the step_state.
   [[nodiscard]] step_state observe(context_type const& ctx) {
-    if (config.observers_wait_for_masks && ctx.scratch.size() >= needed_scratch) synchronize(ctx);
     join(ctx);
     finish(ctx);
     show_notices();
@@ -522,7 +516,6 @@ struct optimizer_state : optimizer_shape {
   std::vector<bucket<C>> buckets;
   std::unique_ptr<tensor_intake<C>> intake;  //!< null without options.buckets
   std::unique_ptr<damper<C>> damping;        //!< null without options.damping
-  arena spare;                               //!< the storage that is left
 
   // The host's bookkeeping of steps.
   graph_slots slots{lagged_mask_allgather<C>::slots(config.options.lag)};

@@ -52,7 +52,7 @@ struct standalone_rebuild {
     auto const n = layout.shard_size(who.rank);
     std::int64_t const count = std::ssize(sums);
     runtime<Context>::expect_usable(who, ctx);
-    if (observing_rule<Rule> || !gradient.empty()) {
+    if (!gradient.empty()) {
       expect_equal(who, "the length of gradient", std::ssize(gradient), n,
                    "pass the shard's part of this rank's own gradient");
     }
@@ -72,9 +72,8 @@ struct standalone_rebuild {
     owned_state const own{state.m.data(), or_null(state.v), state.age.data(),
                           or_null(state.weight_residual)};
     update_shard<Rule>(who, ctx, shard,
-                       update_job<Gradient const*, Weight*>{schedule.state_, schedule.ranges_,
-                                                            schedule.groups_, own, gradient.data(),
-                                                            const_cast<Weight*>(weights.data())},
+                       update_job<Weight*>{schedule.state_, schedule.ranges_, schedule.groups_, own,
+                                           const_cast<Weight*>(weights.data())},
                        packed_values{sums.data(), out.data()});
   }
 };

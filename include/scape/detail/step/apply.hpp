@@ -19,7 +19,7 @@ namespace scape::detail {
 //! the new weights within the node. Skips this rank's shard if the update pass has already written
 //! it. `weights` starts at the model's first element, `runs` is the host's view of the weights, and
 //! `step` seeds damping's stochastic rounding. Buckets must be applied in ascending order.
-template <class Codes, communicator C, class Topology, class Weights>
+template <communicator C, class Topology, class Weights>
 void apply_changes(caller op, typename C::context_type const& ctx, optimizer_state<C> const& s,
                    Topology& topology, std::size_t first, std::size_t last, Weights const& weights,
                    Weights const& runs, std::int64_t step) {
@@ -31,9 +31,8 @@ void apply_changes(caller op, typename C::context_type const& ctx, optimizer_sta
       boost_matrices(op, ctx, s, b, weights, skip);
       change_of(op, ctx, s, b, runs, step, skip).apply(b.flight.shards, messages);
     } else if (s.ranks() > 1 || !messages.omit_own) {
-      unpack<Codes>(
-          op, b.beside_messages(ctx), b.flight.shards.unless(skip), messages,
-          apply_to<Weights>{weights + b.model_begin, s.options().format == wire::float32});
+      unpack(op, b.beside_messages(ctx), b.flight.shards.unless(skip), messages,
+             apply_to<Weights>{weights + b.model_begin, s.options().format == wire::float32});
     }
   }
   topology.meet();

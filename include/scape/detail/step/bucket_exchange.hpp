@@ -243,8 +243,7 @@ struct bucket_exchange {
   void sum_next() const {
     auto& in = *s.intake;
     auto const number = --in.unsummed;
-    finish_exchange<wire_codes>(op, ctx, s, s.buckets[number], &in.scalars->for_sums,
-                                &in.squares[number]);
+    finish_exchange(op, ctx, s, s.buckets[number], &in.scalars->for_sums, &in.squares[number]);
   }
 };
 

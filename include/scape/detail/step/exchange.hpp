@@ -47,7 +47,7 @@ void change_ages(caller op, typename C::context_type const& ctx, optimizer_state
 //! Waits for the bucket's all-to-all. With max_norm, writes the squared norm of the shard's mean
 //! gradient to `square`, using the scale factors in `scalars`. If the sums of the received messages
 //! are kept, the update reuses them; otherwise it sums the messages again.
-template <class Codes, communicator C>
+template <communicator C>
 void finish_exchange(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                      bucket<C>& b, step_state const* scalars, double* square) {
   using timed = phase<typename C::context_type>;
@@ -61,7 +61,7 @@ void finish_exchange(caller op, typename C::context_type const& ctx, optimizer_s
                         s.arrays.age.data() + b.owned_begin,
                         s.options().max_norm > 0 ? square : nullptr};
   arena scratch(flight.scratch, op);
-  flight.sums = sum_and_measure<Codes>(op, ctx, flight.shards.only(s.rank()), job, scratch);
+  flight.sums = sum_and_measure(op, ctx, flight.shards.only(s.rank()), job, scratch);
   flight.scratch = scratch.rest();
 }
 

@@ -23,7 +23,6 @@ namespace scape::detail {
 //! The arguments of one bucket's top-k. The callback that supplies the scores may allocate from
 //! `scratch`, and may exclude coordinates through `options`.
 struct selection {
-  std::int64_t steps_ahead;  //!< The number of steps until the selected mask is used.
   arena scratch;
   topk_options options;
 };
@@ -46,7 +45,7 @@ void select_mask(caller op, typename C::context_type const& ctx, optimizer_state
       return s.masks.ring().local(step).subspan(at(b.words[at(s.rank())]));
     };
     auto const words = mask_words(b.layout->shard_size(s.rank()));
-    selection wanted{call - now, {ctx.scratch, op}, {.hints = b.hints, .nan = s.options().nan}};
+    selection wanted{{ctx.scratch, op}, {.hints = b.hints, .nan = s.options().nan}};
     arena& scratch = wanted.scratch;
     // Exclude the coordinates that are already selected for the steps in between.
     if (s.options().lag > 1) {
@@ -116,13 +115,11 @@ std::span<mask_word const> acquire_mask(caller op, typename C::context_type cons
                                         optimizer_state<C>& s, Scores const& scores) {
   auto const call = s.call();
   auto const lag = s.options().lag;
-  bool const early = call < lag && s.config.selects_first_masks;
-  if (lag == 0 || early) {
+  if (lag == 0) {
     select_mask(op, ctx, s, call, scores);
     s.masks.start(ctx, call);
   }
-  if (early) s.running.bytes.mask = s.masks.ring().received_bytes();
-  auto const mask = early ? s.masks.ring().wait(ctx, call) : complete_mask(op, ctx, s);
+  auto const mask = complete_mask(op, ctx, s);
   if (lag > 0 && s.config.scores_before_send) select_mask(op, ctx, s, call + lag, scores);
   return mask;
 }

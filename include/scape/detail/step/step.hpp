@@ -53,16 +53,14 @@ struct do_nothing {
   void operator()() const noexcept {}
 };
 
-template <communicator C, class Policy, class Topology>
+template <communicator C, class Rule, class Topology>
 struct optimizer_step {
   using context_type = typename C::context_type;
   using runtime = detail::runtime<context_type>;
-  using rule = typename Policy::rule;
 
   caller op;
   context_type ctx;
   optimizer_state<C>& s;
-  Policy& policy;
   Topology& topology;
 
   // The front end for a whole gradient. run() is a full step, whose parts are also callable.
@@ -86,7 +84,7 @@ struct optimizer_step {
     end_earlier_division(op, ctx, s);
     end_micro_batches(op, ctx, s);
     expect_ranks_alike<typename Gradient::value_type>(op, ctx, s, topology, weights);
-    watch_rule_decay<rule>(op, ctx, s);
+    watch_rule_decay<Rule>(op, ctx, s);
     s.order.begin(op, step_phase::idle);
     s.begin_exchange();
     subtract_loaded_weights(op, s, weights);
@@ -124,7 +122,7 @@ struct optimizer_step {
     s.order.begin(op, step_phase::update);
     abandon_on_failure const guard{s};
     decide(op, ctx, s, norm, /*may_skip=*/false);
-    update_of(ctx, weights, gradient.data(), s.arguments.stored().data()).in_turn(topology);
+    update_of(ctx, weights, s.arguments.stored().data()).in_turn(topology);
     after_weights();
     s.report = end_transfers(s);
     auto const sent = whole(gradient);
@@ -175,9 +173,8 @@ struct optimizer_step {
       runtime::enqueue_copy(op, ctx, in.arguments.data(), groups, in.arguments.size_bytes());
       groups = in.arguments.data();
     }
-    auto const changes =
-        update_of(in.marked && !s.in_pieces() ? in.side_stream.after(op, ctx) : ctx, weights,
-                  read_only(weights.data()), groups);
+    auto const changes = update_of(
+        in.marked && !s.in_pieces() ? in.side_stream.after(op, ctx) : ctx, weights, groups);
     if (s.in_pieces()) {
       changes.in_pieces(topology, buckets(ctx));
       mark_weights();
@@ -200,7 +197,7 @@ struct optimizer_step {
       auto const sent = buckets(work);
       sent.take_back_if_skipped();
       sent.keep_sums_if_skipped();
-      send_next_mask(op, work, s, sent.template scores<rule>());
+      send_next_mask(op, work, s, sent.template scores<Rule>());
     });
   }
 
@@ -212,7 +209,7 @@ struct optimizer_step {
                                add_terms const& nonfinite) const {
     s.order.begin(op, step_phase::exchange);
     whole(gradient).send_ahead(nonfinite);
-    return leave_in_flight(whole(gradient), weights, gradient.data());
+    return leave_in_flight(whole(gradient), weights);
   }
   template <class Weights>
   [[nodiscard]] auto hand_over(Weights const& weights) const {
@@ -222,7 +219,7 @@ struct optimizer_step {
     s.intake->marked = s.options().overlap_forward;
     mark_weights();
     tensors().finish();
-    return leave_in_flight(buckets(ctx), weights, read_only(weights.data()));
+    return leave_in_flight(buckets(ctx), weights);
   }
   //! Completes a delayed flush that is sent bucket by bucket. Such a flush writes the weights as it
   //! goes, so it must run in the trainer's call and not in the background. Collective; call it
@@ -234,9 +231,8 @@ struct optimizer_step {
     s.order.expect_next(op, step_phase::idle);
     s.order.guarded([&] {
       auto const sender = buckets(ctx);
-      update_of(ctx, weights, read_only(weights.data()), s.delay->arguments.data())
-          .in_pieces(topology, sender);
-      send_next_mask(op, s.for_masks(ctx), s, sender.template scores<rule>());
+      update_of(ctx, weights, s.delay->arguments.data()).in_pieces(topology, sender);
+      send_next_mask(op, s.for_masks(ctx), s, sender.template scores<Rule>());
       end_delayed(op, ctx, s);
     });
   }
@@ -257,12 +253,11 @@ struct optimizer_step {
       }
       s.report = s.delay->report;
       s.end_flight();
-      report_outcome<Policy>(op, ctx, s, s.slots.calls());
+      report_outcome(op, ctx, s, s.slots.calls());
       phase<context_type> const applying("scape::deliver", s.report.milliseconds.all_gather);
       if (!s.in_pieces()) {
-        apply_changes<typename Policy::codes>(op, ctx, s, topology, 0, s.buckets.size(),
-                                              weights.data(), runs_of(weights),
-                                              s.slots.calls() - 1);
+        apply_changes(op, ctx, s, topology, 0, s.buckets.size(), weights.data(), runs_of(weights),
+                      s.slots.calls() - 1);
       }
       end_messages(op, ctx, s);
     });
@@ -299,14 +294,8 @@ struct optimizer_step {
 
   template <class Gradient>
   [[nodiscard]] auto whole(Gradient const& gradient) const {
-    return whole_gradient<C, Policy, decltype(gradient.data())>{
-        op,
-        ctx,
-        s,
-        policy,
-        gradient.data(),
-        runs_of(gradient),
-        s.delay ? s.delay->messages : ctx.scratch};
+    return whole_gradient<C, Rule, decltype(gradient.data())>{
+        op, ctx, s, gradient.data(), runs_of(gradient), s.delay ? s.delay->messages : ctx.scratch};
   }
   [[nodiscard]] bucket_exchange<C> buckets(context_type const& work) const { return {op, work, s}; }
   template <class Gradient>
@@ -324,11 +313,11 @@ struct optimizer_step {
       return topology.mean_of(op, ctx, gradient);
     }
   }
-  template <class Weights, class Gradient>
-  [[nodiscard]] auto update_of(context_type const& work, Weights const& weights, Gradient gradient,
+  template <class Weights>
+  [[nodiscard]] auto update_of(context_type const& work, Weights const& weights,
                                group_arguments const* groups) const {
-    return weight_update<C, Policy, decltype(weights.data()), Gradient>{
-        op, work, s, policy, weights.data(), runs_of(weights), gradient, groups};
+    return weight_update<C, Rule, decltype(weights.data())>{
+        op, work, s, weights.data(), runs_of(weights), groups};
   }
   template <class Weights>
   void expect_weights(Weights const& weights) const {
@@ -344,7 +333,7 @@ struct optimizer_step {
       expect_same_first_step(op, ctx, s, topology, s.arguments.staged(),
                              hash_of_weights(op, ctx, s, weights));
     }
-    watch_rule_decay<rule>(op, ctx, s);
+    watch_rule_decay<Rule>(op, ctx, s);
     subtract_loaded_weights(op, s, weights);
   }
   //! Hashes the weights for the drift check, in the steps in which that is due. Call it once per
@@ -360,12 +349,11 @@ struct optimizer_step {
     for (auto const& each : s.intake->memory) each.weights_ready.record(op, ctx);
   }
 
-  template <class Sender, class Weights, class Gradient>
-  [[nodiscard]] auto leave_in_flight(Sender sender, Weights const& weights,
-                                     Gradient gradient) const {
+  template <class Sender, class Weights>
+  [[nodiscard]] auto leave_in_flight(Sender sender, Weights const& weights) const {
     watch_weights(weights);
-    auto later = update_of(ctx, weights, gradient, s.delay->arguments.data());
-    delayed_step<C, rule, Topology, Sender, decltype(later)> rest{op,       ctx,    s,
+    auto later = update_of(ctx, weights, s.delay->arguments.data());
+    delayed_step<C, Rule, Topology, Sender, decltype(later)> rest{op,       ctx,    s,
                                                                   topology, sender, later};
     rest.hand_over();
     return rest;
@@ -409,7 +397,7 @@ struct optimizer_step {
     }
     end_messages(op, ctx, s);
     s.report.bytes.mask += s.mask_bytes();
-    report_outcome<Policy>(op, ctx, s, s.slots.calls() + 1);
+    report_outcome(op, ctx, s, s.slots.calls() + 1);
     static_cast<void>(s.follow_jumps(s.slots.calls()));  // This step has waited anyway.
     s.slots.count_step(capturing);
     s.order.end_step();

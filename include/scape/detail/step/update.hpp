@@ -17,22 +17,18 @@
 
 namespace scape::detail {
 
-//! Computes, all-gathers and applies a step's weight update. Weights and Gradient are pointers or
-//! tensor_views. `weights` starts at the model's first element, and `gradient` at the first element
-//! of the optimizer's vector. Only a rule with observe() reads the gradient.
-template <communicator C, class Policy, class Weights, class Gradient>
+//! Computes, all-gathers and applies a step's weight update. Weights is a pointer or a
+//! tensor_view that starts at the model's first element.
+template <communicator C, class Rule, class Weights>
 struct weight_update {
   using context_type = typename C::context_type;
-  using codes = typename Policy::codes;
   using timed = phase<context_type>;
 
   caller op;
   context_type ctx;
   optimizer_state<C>& s;
-  Policy& policy;
   //! The weights as kernels address them, and as host code does: see runs_of().
   Weights weights, weight_runs;
-  Gradient gradient;
   group_arguments const* groups;
 
   //! Pipelines the buckets: one bucket's weight update is all-gathered while the next bucket's is
@@ -47,7 +43,7 @@ struct weight_update {
       if (b > 0) {
         finish_gather(s.buckets[b - 1]);
         if (!Topology::takes_turns) start_gather(b);
-        apply_changes<codes>(op, ctx, s, topology, b - 1, b, weights, weight_runs, s.call());
+        apply_changes(op, ctx, s, topology, b - 1, b, weights, weight_runs, s.call());
         if (s.intake && s.intake->marked) s.intake->memory[b - 1].weights_ready.record(op, ctx);
       }
       if (b == 0 || Topology::takes_turns) start_gather(b);
@@ -67,7 +63,7 @@ struct weight_update {
       timed const gathering("scape::all_gather", s.running.milliseconds.all_gather);
       start_gather(b);
       finish_gather(s.buckets[b]);
-      apply_changes<codes>(op, ctx, s, topology, b, b + 1, weights, weight_runs, s.call());
+      apply_changes(op, ctx, s, topology, b, b + 1, weights, weight_runs, s.call());
     }
     s.intake->pieces = piece_progress::applied;
   }
@@ -90,7 +86,7 @@ struct weight_update {
     timed const gathering("scape::all_gather", s.running.milliseconds.all_gather);
     auto const work = s.buckets[0].beside_messages(ctx);
     gather_blocks(s, work, blocks).wait(work);
-    apply_changes<codes>(op, ctx, s, topology, 0, s.buckets.size(), weights, weight_runs, s.call());
+    apply_changes(op, ctx, s, topology, 0, s.buckets.size(), weights, weight_runs, s.call());
   }
 
   //! Computes and all-gathers the weight update, but does not apply it. Calls meanwhile() while the
@@ -134,13 +130,11 @@ struct weight_update {
       s.damping->set_arguments(op, ctx, groups, s.arguments.paused_groups,
                                &s.arrays.state->skipped);
     }
-    auto const first = b.layout->begin(s.rank());
-    update_job<Gradient, Weights> const job{
+    update_job<Weights> const job{
         .state = s.arrays.state,
         .ranges = b.scaled.ranges(),
         .groups = b.scaled.apply(op, ctx, groups),
         .own = s.arrays.owned(b.owned_begin),
-        .gradient = gradient + (b.begin + first),
         .weights = weights + b.own_weights,
         .group_scalars = s.arguments.group_scalars,
         .writes_weights = b.flight.writes_weights,
@@ -148,11 +142,7 @@ struct weight_update {
         .rule_decays_matrices = s.config.rule_decays_matrices};
     encoded_values const values{b.flight.received, s.options().format, message, b.flight.sums};
     auto const shard = b.flight.shards.only(s.rank()).unless(&s.arrays.state->skipped);
-    Policy::with_rule(s.config, [&](auto rule) {
-      update_shard<typename decltype(rule)::type, codes>(op, b.beside_messages(ctx), shard, job,
-                                                         values);
-    });
-    policy.after_update(op, ctx, s, job.weights);
+    update_shard<Rule>(op, b.beside_messages(ctx), shard, job, values);
   }
   void start_gather(std::size_t number) const {
     if (number == s.buckets.size() || (s.ranks() == 1 && !s.damping)) return;

@@ -16,17 +16,15 @@ namespace scape::detail {
 
 //! Checks, accumulates and sends a whole gradient. Gradient is a pointer or a tensor_view that
 //! starts at the first element of the optimizer's vector.
-template <communicator C, class Policy, class Gradient>
+template <communicator C, class Rule, class Gradient>
 struct whole_gradient {
   using context_type = typename C::context_type;
-  using codes = typename Policy::codes;
   using runtime = detail::runtime<context_type>;
   using timed = phase<context_type>;
 
   caller op;
   context_type ctx;
   optimizer_state<C>& s;
-  Policy& policy;
   //! The gradient as kernels address it, and as host code does: see runs_of().
   Gradient gradient, gradient_runs;
   std::span<std::byte> message_memory;
@@ -39,7 +37,7 @@ struct whole_gradient {
   [[nodiscard]] add_terms check(bool gathers, bool may_send) const {
     timed const checking("scape::check", s.running.milliseconds.check);
     auto* const state = s.arrays.state;
-    if (policy.clips(op, ctx, s, gradient) || !s.needs_own_norm()) return {};
+    if (!s.needs_own_norm()) return {};
     own_norm(op, ctx, s.layout, s.arrays.trained.data(), gradient, state,
              bound_gradient{state, sums.own(), s.own_norm_bound});
     if (!s.options().skip_nonfinite) return {};
@@ -69,13 +67,13 @@ struct whole_gradient {
     if (b.sent) {
       timed const packing("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
       runtime::run(op, ctx, in_order(nonfinite, begin_step{state, s.ranks()}));
-      b.exchange().template pack_again<codes>(
-          b.beside_messages(ctx), add_while_packing(s, gradient, /*only_messages=*/false));
+      b.exchange().pack_again(b.beside_messages(ctx),
+                              add_while_packing(s, gradient, /*only_messages=*/false));
     } else {
       prepare(nonfinite);
       start(/*only_messages=*/false, in_rounds());
     }
-    finish_exchange<codes>(op, ctx, s, b, state, sums.own());
+    finish_exchange(op, ctx, s, b, state, sums.own());
     if (s.options().max_norm == 0) return {};
     timed const summing("scape::sum", s.running.milliseconds.rebuild);
     sums.gather(b.beside_messages(ctx)).wait(b.beside_messages(ctx));
@@ -92,7 +90,7 @@ struct whole_gradient {
   [[nodiscard]] add_terms finish_exchanges() const {
     auto* const square = &s.arrays.state->squared_norm;
     return gather_norm_and_skip(op, ctx, s, {square, 1}, nullptr, [&] {
-      finish_exchange<codes>(op, ctx, s, s.buckets[0], s.arrays.state, square);
+      finish_exchange(op, ctx, s, s.buckets[0], s.arrays.state, square);
     });
   }
   void take_back_if_skipped() const {
@@ -100,21 +98,22 @@ struct whole_gradient {
     auto const* const stands = &s.arrays.state->stands;
     change_ages(op, ctx, s, b, -1, stands);
     if (!s.lossy) return;
-    unpack<codes>(op, b.beside_messages(ctx), b.flight.shards.unless(stands), b.exchange().sent(),
-                  apply_to<float*>{s.arrays.float_residual(), false});
+    unpack(op, b.beside_messages(ctx), b.flight.shards.unless(stands), b.exchange().sent(),
+           apply_to<float*>{s.arrays.float_residual(), false});
   }
 
   //! Returns the callback that gives select_mask() the top-k score function. Set `adds_gradient` if
   //! the current gradient is not yet in the residual, so that the scores add it themselves.
-  template <class = typename Policy::rule>
+  template <class = Rule>
   [[nodiscard]] auto scores(bool adds_gradient = false) const {
-    return [this, adds_gradient](bucket<C> const& b, selection const& wanted, auto const& f) {
+    return [this, adds_gradient](bucket<C> const& b, selection const&, auto const& f) {
       auto const& a = s.arrays;
       auto const first = b.layout->begin(s.rank());
-      shard_view<Gradient> const shard{
-          a.state,          a.m.data(),    a.age.data(), a.float_residual() + first,
-          gradient + first, adds_gradient, first,        wanted.steps_ahead};
-      policy.with_score(s.config, shard, f);
+      auto const with = [&]<class E>(E unsent) {
+        f(coordinate_score<Rule, E>{&a.state->scalars, a.m.data(), a.age.data(), unsent});
+      };
+      if (!adds_gradient) return with(kept<float>{a.float_residual() + first});
+      with(accumulated<Gradient>{a.float_residual() + first, gradient + first, a.state});
     };
   }
 
@@ -170,9 +169,8 @@ struct whole_gradient {
                                   overlap);
       return change_ages(op, ctx, s, b, 1, b.flight.shards.skip);
     }
-    b.exchange().template start_exchange<codes>(b.beside_messages(ctx), b.flight.buffers,
-                                                add_while_packing(s, gradient, only_messages),
-                                                overlap);
+    b.exchange().start_exchange(b.beside_messages(ctx), b.flight.buffers,
+                                add_while_packing(s, gradient, only_messages), overlap);
   }
 };
 

@@ -86,32 +86,6 @@ struct accumulated {
   }
 };
 
-//! The inputs from which a shard's top-k scores are computed. The arrays start at its first
-//! element.
-template <class Gradient>
-struct shard_view {
-  step_state const* state;
-  float const* m;
-  std::uint16_t const* age;
-  float const* residual;
-  Gradient gradient;   //!< a pointer or a tensor_view
-  bool adds_gradient;  //!< Whether scores must add the gradient, because the residual lacks it.
-  std::int64_t begin;
-  //! The number of steps until the mask is used. It is relative to the step number in `state`, so
-  //! that it stays valid when a CUDA graph is replayed.
-  std::int64_t steps_ahead;
-};
-
-//! Calls f with the function that computes the rule's top-k score for each element of the shard.
-template <class Rule, class Gradient, class F>
-void with_rule_score(shard_view<Gradient> const& s, F const& f) {
-  auto const with = [&](auto unsent) {
-    f(coordinate_score<Rule, decltype(unsent)>{&s.state->scalars, s.m, s.age, unsent});
-  };
-  if (!s.adds_gradient) return with(kept<float>{s.residual});
-  with(accumulated<Gradient>{s.residual, s.gradient, s.state});
-}
-
 //! to = from if `first`, else to |= from.
 struct add_bits {
   mask_word const* from;

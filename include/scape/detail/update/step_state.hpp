@@ -66,7 +66,6 @@ struct step_state {
   float own_clip = 1;     //!< of this rank's gradient, by bound_gradient
   float coefficient = 0;  //!< of the gradient in the sum: (1 - beta1) own_clip / divisor
   float mean = 1;         //!< of the sums over the ranks in what the rule gets: clip factor / P
-  float observed = 1;     //!< of the gradient handed in, in what the rule observes
   bool skipped = false;   //!< this step changes nothing
   bool bias_correction = true;
   double own_norm = 0;  //!< of this rank's gradient, after the divisor and before clipping
@@ -104,7 +103,6 @@ struct step_state {
   SCAPE_HOST_DEVICE void set_clip_factor(double factor) {
     clip_factor = factor;
     mean = static_cast<float>(factor) * scalars.own_share;
-    observed = static_cast<float>(factor) / divisor * own_clip;
   }
 };
 

@@ -24,14 +24,13 @@ struct owned_state {
 };
 
 //! The arguments for updating one shard. Pointers are to the context's memory, and vectors start at
-//! the shard's first element. Gradient and Weights are pointers or tensor_views.
-template <class Gradient, class Weights>
+//! the shard's first element. Weights is a pointer or a tensor_view.
+template <class Weights>
 struct update_job {
   step_state const* state;
   layout::group_range const* ranges;
   group_arguments const* groups;
   owned_state own;
-  Gradient gradient;
   Weights weights;
   //! If not null, one set of scalars per parameter group, which replaces state->scalars.
   rule_scalars const* group_scalars = nullptr;

@@ -41,12 +41,6 @@
 
 namespace scape {
 
-//! Another spelling of mpi_options::progress_thread.
-enum class mpi_progress {
-  caller,
-  thread SCAPE_DEPRECATED("use mpi_options::progress_thread"),
-};
-
 struct mpi_options {
   //! How long a rank waits for others to do their part of an operation, and for the transfer.
   std::chrono::milliseconds deadline = std::chrono::seconds(60);
@@ -56,7 +50,6 @@ struct mpi_options {
   //! The most elements (bytes, in the byte operations) per call of MPI; longer messages are split.
   //! Equal on all ranks.
   std::int64_t count_limit = std::numeric_limits<int>::max();
-  mpi_progress progress = mpi_progress::caller;
 };
 
 namespace detail {
@@ -77,8 +70,7 @@ class mpi_engine {
     wire_.count_limit = options.count_limit;
     expect(wire_.count_limit >= 1 && wire_.count_limit <= std::numeric_limits<int>::max(), who_,
            "count_limit is " + std::to_string(wire_.count_limit) + ", expected 1 to INT_MAX");
-    bool const threaded = options.progress_thread || options.progress != mpi_progress::caller;
-    expect(!threaded || thread_level_ == MPI_THREAD_MULTIPLE, who_,
+    expect(!options.progress_thread || thread_level_ == MPI_THREAD_MULTIPLE, who_,
            "progress_thread needs MPI_THREAD_MULTIPLE, but MPI was initialised with " +
                std::string(mpi_thread_name(thread_level_)));
     expect_thread(name);
@@ -93,7 +85,7 @@ class mpi_engine {
     if (found != 0) wire_.largest_tag = *largest_tag;
     wire_.long_links = owner && size() > 1 && has_long_links();
     roll_ = std::make_shared<mpi_roll_call>(wire_.comm, rank(), size());
-    if (!threaded) return;
+    if (!options.progress_thread) return;
     progress_.emplace(wire_.comm, mpi_wire::unused_tag, [this] {
       // Never blocks: whoever holds the mutex may be joining this thread.
       if (std::unique_lock const lock(mutex_, std::try_to_lock); lock) follow_up({});

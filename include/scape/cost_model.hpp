@@ -1,7 +1,0 @@
-// SPDX-License-Identifier: Apache-2.0
-#pragma once
-
-//! @file
-//! Deprecated: see docs/upgrading.md.
-
-#include <scape/compat/cost_model.hpp>

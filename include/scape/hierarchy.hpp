@@ -132,7 +132,8 @@ class hierarchy {
 namespace detail {
 
 struct hierarchy_access {
-  //! Returns the node's second communicator, or null.
+  //! Returns the constructor's argument `for_norms`, or null if none was given. A delayed step sums
+  //! its gradient norms within the node on this communicator, so that `within` stays free.
   template <class Within, class Between>
   static Between* for_norms(hierarchy<Within, Between>& ranks) noexcept {
     return ranks.for_norms_ ? &*ranks.for_norms_ : nullptr;

@@ -45,7 +45,8 @@ class embedded_optimizer {
   [[nodiscard]] static std::size_t storage_bytes(caller op, layout const& l,
                                                  sparse_optimizer_options const& options,
                                                  state_placement const& within) {
-    return state_type::storage_bytes(l, config_of<Rule>(op, options), within);
+    return state_type::storage_bytes(
+        l, config_of<Rule>(op, within.model ? *within.model : l, options), within);
   }
   embedded_optimizer(C& comm, layout const& l, sparse_optimizer_options const& options,
                      state_placement const& within, std::span<std::byte> storage,

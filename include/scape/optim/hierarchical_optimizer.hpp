@@ -90,8 +90,8 @@ class hierarchical_optimizer {
         topology_(make_topology()),
         part_(detail::internals::make<inner>(
             ranks.between_nodes(),
-            detail::part_layout(layout_, own_part(), options.buckets, options.density), options,
-            storage_.rest(), std::span<std::byte>(residual),
+            detail::part_layout(layout_, own_part(), options.buckets, options.density),
+            config_.options, storage_.rest(), std::span<std::byte>(residual),
             detail::state_placement{&layout_, own_part()})) {
     topology_.node().guard_gradients(state().intake ? state().trainer_state()
                                                     : state().arrays.state);
@@ -233,16 +233,14 @@ class hierarchical_optimizer {
   //! either all ranks throw or none does.
   static detail::step_config checked(detail::caller op, layout const& whole,
                                      sparse_optimizer_options const& given) {
-    auto const config = detail::config_of<Rule>(op, given);
+    auto const config = detail::config_of<Rule>(op, whole, given);
     detail::expect_valid(op, whole, config.options);
     return config;
   }
   template <class Bytes>
   static std::size_t largest(Bytes const& bytes_of, layout const& whole,
-                             sparse_optimizer_options options, int parts) {
+                             sparse_optimizer_options const& options, int parts) {
     detail::expect_equal_nodes(name, whole.shards(), parts);
-    // A size query may leave ramp_steps unset.
-    options.ramp_steps = std::max<std::int64_t>(options.ramp_steps, 0);
     auto const config = checked(name, whole, options);
     std::size_t most = 0;
     for (int p = 0; p < parts; ++p) {

@@ -24,10 +24,10 @@ namespace scape {
 struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on the order
   //! Share of the parameters sent per step, of spans that have none of their own.
   double density = 0.1;
-  //! Steps of the sparsity warm-up from density 1: see ramp_power. Damping fades in during
-  //! its first 64 steps, and settings_of() recommends so many; the default is none. Without damping
-  //! it must be set where less than everything is sent: three quarters of the run, with a
-  //! ramp_power of 0.5; 0 costs quality.
+  //! Steps of the sparsity warm-up from density 1: see ramp_power. Damping fades in during its
+  //! first 64 steps. -1 means not set: a sparse run then gets 64 steps if `damping` is not set
+  //! either, and none if `damping` is positive. With damping = 0, a sparse run must set it: to
+  //! three quarters of the run, with a ramp_power of 0.5; 0 costs quality.
   std::int64_t ramp_steps = -1;
   float beta1 = 0.9F;
   float beta2 = 0.95F;
@@ -90,8 +90,8 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! recommended, with AdamW's own rate and betas. A short warm-up then suffices for sparsity and
   //! the delay, but the run no longer follows AdamW's trajectory, and max_norm applies to the
   //! damped mean. Needs parameter_span::columns. Steps cannot be captured. See direction_damping
-  //! and docs/recipe.md.
-  int damping = 0;
+  //! and docs/recipe.md. -1 means not set: 8 in a sparse run without ramp_steps, and otherwise 0.
+  int damping = -1;
   //! In a hierarchy with buckets: a rank adds up its gradients in bfloat16 and sends them to its
   //! node in 2 bytes each, as it always does with a bfloat16 residual. One bfloat16 gradient per
   //! step is exact; other sums are rounded stochastically. The node's mean is summed in float32.
@@ -176,6 +176,37 @@ struct step_report {
 
 namespace detail {
 
+//! The damping and the sparsity warm-up of the recommended recipe, and of a sparse run that sets
+//! neither.
+inline constexpr int default_damping = 8;
+inline constexpr std::int64_t default_ramp_steps = fade_steps;
+
+//! Whether steps of this density leave out any trained coordinate.
+[[nodiscard]] SCAPE_COLD inline bool is_sparse(layout const& l, double density) {
+  return l.plan(density).total() < l.plan(1, 0).total();
+}
+inline void expect_density(caller op, sparse_optimizer_options const& o) {
+  expect(o.density >= 0 && o.density <= 1, op,
+         [&] { return "density is " + std::to_string(o.density) + ", expected 0 to 1"; });
+}
+
+//! Returns the options with a value for `damping` if that is not set, and with the warm-up that
+//! goes with it. Throws argument_error if this damps a model that has no shapes.
+[[nodiscard]] SCAPE_COLD inline sparse_optimizer_options with_default_damping(
+    caller op, layout const& model, sparse_optimizer_options o) {
+  if (o.damping != -1) return o;
+  o.damping = 0;
+  if (o.ramp_steps >= 0) return o;
+  expect_density(op, o);
+  if (!is_sparse(model, o.density)) return o;
+  expect_shapes(op, model,
+                ". A sparse run is damped by default; for one without damping, set ramp_steps to "
+                "3/4 of the run's steps, with ramp_power 0.5");
+  o.damping = default_damping;
+  o.ramp_steps = default_ramp_steps;
+  return o;
+}
+
 //! Checks the options that memory sizes depend on.
 inline void expect_valid_sizes(caller op, sparse_optimizer_options const& o) {
   expect_at_most(op, "the lag", o.lag, max_lag);
@@ -195,8 +226,7 @@ inline void expect_valid_sizes(caller op, sparse_optimizer_options const& o) {
   expect(o.delay == 0 || o.delay == 1, op, "delay is neither 0 nor 1");
   expect(o.delay_start >= -1, op, "delay_start is negative; -1 means the end of the warm-up");
   expect(o.delay == 1 || o.delay_start == -1, op, "delay_start needs delay = 1");
-  expect(o.buckets + o.delay == 0 || (o.density >= 0 && o.density <= 1), op,
-         [&] { return "density is " + std::to_string(o.density) + ", expected 0 to 1"; });
+  if (o.buckets + o.delay > 0) expect_density(op, o);
 }
 
 inline void expect_valid(caller op, layout const& layout, sparse_optimizer_options const& o) {
@@ -207,17 +237,15 @@ inline void expect_valid(caller op, layout const& layout, sparse_optimizer_optio
     return concat(
         {"max_norm is ", std::to_string(o.max_norm), ", expected 0, for no clipping, or more"});
   });
-  expect(o.density >= 0 && o.density <= 1, op,
-         [&] { return "density is " + std::to_string(o.density) + ", expected 0 to 1"; });
+  expect_density(op, o);
   expect(o.ramp_power > 0 && is_finite(o.ramp_power), op, "ramp_power is not a positive number");
   expect(o.lag >= 0, op, "the lag is negative");
   expect(o.chunks >= 0, op, "chunks is negative");
   expect(o.nan <= nan_policy::last, op, "nan is not a nan_policy");
   expect_valid_sizes(op, o);
-  auto const everything = layout.plan(1, 0).total();
-  expect(o.ramp_steps >= 0 || o.damping > 0 || layout.plan(o.density).total() == everything, op,
+  expect(o.ramp_steps >= 0 || o.damping > 0 || !is_sparse(layout, o.density), op,
          "ramp_steps is not set, which a sparse run without damping needs; take 3/4 of the run's "
-         "steps with ramp_power 0.5, or 0 for no ramp, or use a recipe with its damping");
+         "steps with ramp_power 0.5, or 0 for no ramp, or use damping");
   expect(o.density > 0 || o.ramp_steps <= 0, op, "a geometric ramp cannot end at density 0");
 }
 

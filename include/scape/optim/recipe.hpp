@@ -35,7 +35,9 @@ struct recipe_settings {
 //! pass, and host_staged_communicator on GPUs. Throws argument_error if `name` is no recipe.
 [[nodiscard]] inline recipe_settings settings_of(recipe_name name) {
   detail::expect(name <= recipe_name::slow_links, "settings_of", "the argument is not a recipe");
-  recipe_settings result{{.ramp_steps = detail::fade_steps, .delay = 1, .damping = 8}, {}};
+  recipe_settings result{
+      {.ramp_steps = detail::default_ramp_steps, .delay = 1, .damping = detail::default_damping},
+      {}};
   if (name == recipe_name::slow_links) {
     result.options.density = 0.055;
     result.options.format = wire::ternary;

@@ -55,7 +55,7 @@ class sparse_optimizer {
   [[nodiscard]] static std::size_t storage_bytes(layout const& layout,
                                                  sparse_optimizer_options const& options) {
     return state_type::storage_bytes(
-        layout, detail::config_of<Rule>("sparse_optimizer::storage_bytes", options));
+        layout, detail::config_of<Rule>("sparse_optimizer::storage_bytes", layout, options));
   }
   //! Bytes of the residual, for options.offload_residual.
   [[nodiscard]] static std::size_t residual_bytes(layout const& layout,
@@ -68,14 +68,14 @@ class sparse_optimizer {
   [[nodiscard]] static std::size_t scratch_bytes(layout const& layout,
                                                  sparse_optimizer_options const& options) {
     return state_type::scratch_bytes(
-        layout, detail::config_of<Rule>("sparse_optimizer::scratch_bytes", options));
+        layout, detail::config_of<Rule>("sparse_optimizer::scratch_bytes", layout, options));
   }
   //! Bytes of pinned memory that the constructor reserves in a host_staged_communicator, or 0 with
   //! any other communicator. Only a flush, a load or a regroup may need more.
   [[nodiscard]] static std::size_t pinned_bytes(layout const& layout,
                                                 sparse_optimizer_options const& options) {
     if (!detail::stages_through_host<C>) return 0;
-    auto const config = detail::config_of<Rule>("sparse_optimizer::pinned_bytes", options);
+    auto const config = detail::config_of<Rule>("sparse_optimizer::pinned_bytes", layout, options);
     return detail::pinned_bytes<C>({layout, config.options, {}}, config);
   }
 
@@ -98,6 +98,8 @@ class sparse_optimizer {
   //! real_range per span of the layout. The results are bitwise the same. Tensors may move between
   //! steps, and trained weights must not overlap. An empty gradient tensor stands for zeros; a
   //! frozen span's weights may be empty too. The table itself is read only during the call.
+  //!
+  //! With options.buckets it is add_gradient() for every tensor, followed by finish_step().
   //!
   //! With options.delay it applies the changes of the step before, and returns that one's report,
   //! whose `step` is -1 if there was none. It also throws that step's peer_error. Weights, gradient
@@ -135,7 +137,7 @@ class sparse_optimizer {
   //! The three parts of a step, for a trainer whose model is split over further groups of ranks. It
   //! may add up over these groups, behind check(), sums().nonfinite, and behind reduce(),
   //! sums().squared_norm. All parts get the same gradient, which stays as it is until update() is
-  //! done. They throw argument_error with options.delay.
+  //! done. They throw argument_error with options.delay or options.buckets.
   template <class Weights, class Gradient>
   void check(context_type const& ctx, Weights const& weights, Gradient const& gradient) {
     auto const op = state_.who("sparse_optimizer::check");
@@ -151,6 +153,7 @@ class sparse_optimizer {
   void reduce(context_type const& ctx, Gradient const& gradient) {
     auto const op = state_.who("sparse_optimizer::reduce");
     auto const g = state_.tables.gradient(op, ctx, gradient);
+    state_.expect_no_buckets(op);
     state_.expect_lengths(op, static_cast<std::size_t>(state_.model().size()), g.size());
     detail::add_now(state_, ctx, on(op, ctx).exchange(g, {}));
   }
@@ -167,16 +170,18 @@ class sparse_optimizer {
     auto const op = state_.who("sparse_optimizer::update");
     auto const w = state_.tables.weights(op, ctx, weights);
     auto const g = state_.tables.gradient(op, ctx, gradient);
+    state_.expect_no_buckets(op);
     state_.expect_lengths(op, w.size(), g.size());
     return on(op, ctx).finish(w, g, {}, after_weights);
   }
 
-  //! With options.buckets, in place of step(): hands over the gradient of the layout's span number
-  //! `tensor`, a real_range, as soon as the backward pass has made it. It is added to the residual,
-  //! and its memory is free when the call returns (on CUDA, in the order of ctx.stream). A bucket
-  //! is sent once it and all later ones have the `last` gradient of each tensor; earlier
-  //! micro-batches pass false. An empty gradient stands for zeros. Results do not depend on the
-  //! order of tensors, which may differ between ranks. All calls of a step take the same stream.
+  //! With options.buckets, to overlap the step with the backward pass: hands over the gradient of
+  //! the layout's span number `tensor`, a real_range, as soon as the backward pass has made it. It
+  //! is added to the residual, and its memory is free when the call returns (on CUDA, in the order
+  //! of ctx.stream). A bucket is sent once it and all later ones have the `last` gradient of each
+  //! tensor; earlier micro-batches pass false. An empty gradient stands for zeros. Results do not
+  //! depend on the order of tensors, which may differ between ranks. All calls of a step take the
+  //! same stream.
   //!
   //! A gradient with an Inf or a NaN is dropped, and all ranks skip the step. Until the step is
   //! finished, nothing else may use the communicator. Throws argument_error before anything is
@@ -286,8 +291,8 @@ class sparse_optimizer {
       state_.order.expect_next(op, idle);
     auto changed = state_.config.options;
     changed.max_norm = max_norm;
-    state_.set_max_norm(
-        state_type::checked(*state_.comm, state_.layout, detail::config_of<Rule>(op, changed)));
+    state_.set_max_norm(state_type::checked(*state_.comm, state_.layout,
+                                            detail::config_of<Rule>(op, state_.model(), changed)));
   }
   //! Gives each parameter group betas, an epsilon and a bias correction of its own: Rule::update
   //! gets scalars[g] for group g, with u scaled to that beta1. They are in the context's memory,
@@ -434,9 +439,10 @@ class sparse_optimizer {
                    std::span<std::byte> storage, std::span<std::byte> residual,
                    detail::state_placement const& within)
       : state_(comm, std::move(layout),
-               state_type::checked(comm, layout,
-                                   detail::config_of<Rule>(
-                                       {"sparse_optimizer", comm.rank(), comm.size()}, options)),
+               state_type::checked(
+                   comm, layout,
+                   detail::config_of<Rule>({"sparse_optimizer", comm.rank(), comm.size()},
+                                           within.model ? *within.model : layout, options)),
                within, arena(storage, {"sparse_optimizer", comm.rank(), comm.size()}),
                arena(residual, {"sparse_optimizer, residual", comm.rank(), comm.size()})) {}
 

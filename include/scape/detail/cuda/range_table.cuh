@@ -42,7 +42,8 @@ struct basic_range_table {
     }
     return low;
   }
-  //! Its place in the mask.
+  //! Returns the index in the mask of the table's word number v. The table numbers the words of all
+  //! its ranges consecutively, and `range` must be find(v).
   [[nodiscard]] __device__ std::int64_t word(int range, std::int64_t v) const {
     return at[range].begin / mask_word_bits + (v - first[range]);
   }

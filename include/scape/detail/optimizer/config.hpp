@@ -76,8 +76,7 @@ struct step_config {
   }
   //! Whether a step can leave anything in the residual, because it sparsifies or quantizes.
   [[nodiscard]] bool is_lossy(layout const& l) const {
-    return options.format != wire::float32 ||
-           l.plan(options.density).total() < l.plan(1, 0).total();
+    return options.format != wire::float32 || is_sparse(l, options.density);
   }
   //! The bound on the norm of a rank's own gradient; 0 if there is none.
   [[nodiscard]] double own_norm_bound(layout const& l) const {
@@ -106,10 +105,12 @@ SCAPE_COLD inline void expect_fit_for_delay(caller op, step_config const& config
          "check_agreement and statistics wait for each step, so they do not work with delay");
 }
 
-//! Throws argument_error for invalid options that memory sizes depend on. expect_valid() checks the
-//! others.
+//! Fills in the defaults that depend on the whole job's `model`. Throws argument_error for invalid
+//! options that memory sizes depend on; expect_valid() checks the others.
 template <update_rule Rule>
-[[nodiscard]] step_config config_of(caller op, sparse_optimizer_options const& options) {
+[[nodiscard]] step_config config_of(caller op, layout const& model,
+                                    sparse_optimizer_options const& given) {
+  auto const options = with_default_damping(op, model, given);
   expect_valid_sizes(op, options);
   return {options,
           Rule::name,

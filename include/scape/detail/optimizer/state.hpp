@@ -284,9 +284,13 @@ struct optimizer_state : optimizer_shape {
   [[nodiscard]] bool fits_graph() const noexcept { return settled() && !masks.ring().in_flight(); }
 
   void expect_lengths(caller op, std::size_t weights, std::size_t gradient) const {
-    expect(!intake, op, "with options.buckets, a step is add_gradient() and finish_step()");
     expect_equal(op, "the length of weights", static_cast<std::int64_t>(weights), model().size());
     expect_equal(op, "the length of gradient", static_cast<std::int64_t>(gradient), model().size());
+  }
+  void expect_no_buckets(caller op) const {
+    expect(!intake, op,
+           "with options.buckets, the parts of a step are add_gradient(), reduce(ctx) and "
+           "update(ctx, weights)");
   }
   [[nodiscard]] tensor_intake<C>& expect_intake(caller op) const {
     expect(intake != nullptr, op, "this needs options.buckets; without them, call step()");

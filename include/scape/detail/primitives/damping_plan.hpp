@@ -26,8 +26,9 @@ inline void expect_directions(caller op, int directions) {
   expect_at_most(op, "damping", directions, max_damping);
 }
 
-//! Throws argument_error unless the spans say which of them are matrices.
-SCAPE_COLD inline void expect_shapes(caller op, layout const& model) {
+//! Throws argument_error unless the spans say which of them are matrices. The message for a
+//! missing shape ends with `alternative`.
+SCAPE_COLD inline void expect_shapes(caller op, layout const& model, char const* alternative = "") {
   constexpr auto advice =
       "; set parameter_span::columns to the length of a row, or to 1 to leave a span undamped, "
       "such as a bias";
@@ -40,7 +41,7 @@ SCAPE_COLD inline void expect_shapes(caller op, layout const& model) {
                                : concat({"span '", span.name, "'"});
     };
     if (span.columns == 0 && span.policy == span_policy::sparse)
-      op.fail(concat({"damping needs the shape of ", name(), advice}));
+      op.fail(concat({"damping needs the shape of ", name(), advice, alternative}));
     if (span.columns < 0 || (span.columns > 0 && span.length % span.columns != 0)) {
       op.fail(concat({name(), " has ", span.length, " elements, which are not whole rows of ",
                       span.columns, " columns"}));
@@ -51,7 +52,7 @@ SCAPE_COLD inline void expect_shapes(caller op, layout const& model) {
                       span.rows, " rows and ", span.columns, " columns"}));
     }
   }
-  if (!any) op.fail(concat({"damping needs shapes, and no span has one", advice}));
+  if (!any) op.fail(concat({"damping needs shapes, and no span has one", advice, alternative}));
 }
 
 //! Appends entries to `to` for the range `elements` of a span, which starts at offset `begin` of

@@ -15,6 +15,7 @@
 //! delayed step still computes them during the backward pass: see node_topology::reduce_ahead().
 
 #include <algorithm>
+#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -80,6 +81,24 @@ class by_tensor {
       adder.flush();
       if (last) buckets(ctx_).make_progress();
     });
+  }
+  //! Adds the last gradient of every tensor, in the order of a backward pass. `gradient` is the
+  //! host's view of the whole gradient, as returned by runs_of().
+  template <class Gradient>
+  void add_all(Gradient const& gradient) const {
+    using element = pointee<Gradient>;
+    std::array<tensor_gradient<element>, batch_tensors> batch = {};
+    auto const spans = model().spans();
+    std::size_t count = 0;
+    for (auto t = std::ssize(spans); t-- > 0;) {
+      auto const& span = spans[at(t)];
+      auto& next = batch[count++] = {t, {}};
+      for_each_run(gradient + span.offset, span.length, [&](auto, element const* run, auto) {
+        if (run != nullptr) next.values = {run, at(span.length)};
+      });
+      if (count == batch.size() || t == 0)
+        add<element>({batch.data(), std::exchange(count, 0)}, /*last=*/true);
+    }
   }
   //! Declares that all tensors with an index of at least `tensor` have had their last gradient of
   //! this step, and sends the complete buckets. `tensor` may equal the number of tensors, which

@@ -13,9 +13,9 @@
 //!     select       top-k per bucket; one all-gather of a later step's mask              select.hpp
 //!
 //! The step has two front ends: run() takes the whole gradient (whole_gradient.hpp), and
-//! tensors().add() takes one tensor at a time (by_tensor.hpp). In a hierarchy, the Topology adds
-//! dense collectives within a node: before accumulate, in decide and after apply. In a flat job it
-//! does nothing.
+//! tensors().add() takes one tensor at a time (by_tensor.hpp). With buckets, run() uses the second.
+//! In a hierarchy, the Topology adds dense collectives within a node: before accumulate, in decide
+//! and after apply. In a flat job it does nothing.
 //!
 //! With options.delay the phases are the same, but the trainer's call returns earlier. The call
 //! applies the previous step's weight update and accumulates the gradient. A background thread or
@@ -67,6 +67,7 @@ struct optimizer_step {
 
   template <class Weights, class Gradient>
   step_report const& run(Weights const& weights, Gradient const& gradient) const {
+    if (s.intake) return run_with_buckets(weights, gradient);
     begin(weights, gradient);
     deliver<false>(weights);
     auto step = *this;  // the node's mean takes some of its scratch memory
@@ -79,6 +80,7 @@ struct optimizer_step {
 
   template <class Weights, class Gradient>
   void begin(Weights const& weights, Gradient const& gradient) const {
+    s.expect_no_buckets(op);
     s.expect_lengths(op, weights.size(), gradient.size());
     s.expect_ready(op, ctx);
     end_earlier_division(op, ctx, s);
@@ -283,6 +285,14 @@ struct optimizer_step {
   }
 
  private:
+  template <class Weights, class Gradient>
+  step_report const& run_with_buckets(Weights const& weights, Gradient const& gradient) const {
+    s.expect_lengths(op, weights.size(), gradient.size());
+    s.expect_ready(op, ctx);
+    tensors().add_all(runs_of(gradient));
+    return finish(weights);
+  }
+
   //! A scope guard that ends the running transfer if the step fails. The messages of step() lie in
   //! scratch memory, which the caller may free after an exception.
   struct abandon_on_failure {

@@ -99,7 +99,8 @@ struct row_job {
   int verdict = 0;          //!< The index of this gradient's entry in accumulation::verdicts.
   bool transposed = false;  //!< the job is a whole column-major matrix
   float const* decay_factor = nullptr;  //!< multiplies the rows in row_mode::in_place
-  //! If not null, the pass adds the projections that it damps to these sums: see damping_boost.hpp.
+  //! Running sums of the weight updates' projections onto the basis, as rows x directions, or null.
+  //! The pass adds this update's projections, and damping_boost.hpp adapts the boost to the sums.
   float* drift = nullptr;
 
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t element(std::int64_t row,

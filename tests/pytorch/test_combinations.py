@@ -23,7 +23,7 @@ pytestmark = pytest.mark.gloo_only("the refusals do not depend on the device")
 TABLE = refusals("PyTorch")
 MESSAGES = {
     "delay_start without delay": "delay_start needs delay",
-    "buckets without overlap_backward or a bfloat16 residual": "buckets needs overlap_backward",
+    "buckets with lag=0": "buckets needs the mask",
     "overlap_backward with lag=0": "overlap_backward needs the mask",
     "a bfloat16 residual with lag=0": "'bfloat16' needs the mask",
     "delay with lag=0": "lag must be 1, not 0",

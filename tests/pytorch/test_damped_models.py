@@ -74,7 +74,7 @@ def whole(tensor):
 
 
 def fit(way, model, loss, steps, **options):
-    """Trains a copy with the default damping and the delay, and returns it."""
+    """Trains a copy with damping and the delay, and returns it."""
     model = copy.deepcopy(model)
     if way == "fsdp":
         mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("replicas", "model"))
@@ -83,7 +83,8 @@ def fit(way, model, loss, steps, **options):
     torch.manual_seed(1 + dist.get_rank())
     with no_warning():
         warnings.filterwarnings("ignore", "scape: all ranks have the same gradient")
-        optimizer = ours(model, OVERLAP if way == "overlap" else {}, delay=1, **options)
+        options = {"damping": 8, "delay": 1, **options}
+        optimizer = ours(model, OVERLAP if way == "overlap" else {}, **options)
         train(model, optimizer, steps, lambda net, _: loss(net))
         optimizer.deliver()
     assert equal_on_all_ranks(model)
@@ -179,9 +180,10 @@ def defaults():
         train(model := make(), ours(model, options), 4)
         return model
 
-    assert gap(after(), after(damping=8)) == 0 < gap(after(), after(**UNDAMPED))
-    for released in {"ramp_steps": 0}, {"density": 1}, {"make": lambda: nn.LayerNorm(32)}:
-        assert gap(after(**released), after(**released, damping=0)) == 0
+    assert gap(after(), after(damping=8, ramp_steps=64)) == 0 < gap(after(), after(damping=8))
+    assert gap(after(damping=8), after(damping=8, ramp_steps=0)) == 0
+    for options in {"ramp_steps": 0}, {"density": 1}, {"make": lambda: nn.LayerNorm(32)}:
+        assert gap(after(**options), after(**options, damping=0)) == 0
     imports = {"transformers.models.gpt2.modeling_gpt2": mock.Mock()}
     with mock.patch.dict(sys.modules, imports), one_warning("gpt2", "model="):
         for model in mlp(), Experts(8, 24):
@@ -189,7 +191,7 @@ def defaults():
 
 
 @on_host
-def test_the_default_damps_only_where_a_call_would_raise(ranks):
+def test_the_default_damps_and_warms_up_unless_everything_is_sent(ranks):
     ranks(2, defaults)
 
 
@@ -199,7 +201,7 @@ def switch(options):
     model = nn.ParameterList([*torch.zeros(3, 16, 16)])
     groups = [{"params": [p]} for p in model]
     groups[1]["damping"] = 0
-    optimizer = ours(model, options, groups, delay=1)
+    optimizer = ours(model, options, groups, damping=8, delay=1)
 
     def loss(net, step):
         gradient = torch.randn(16, 16) + 3 + dist.get_rank()
@@ -225,7 +227,7 @@ def test_a_group_switches_damping_off(ranks, options):
 
 def pause():
     model = nn.ParameterList(torch.ones(8, 8) for _ in range(2)).to(machine.device())
-    optimizer = ours(model, {"delay": 1})
+    optimizer = ours(model, {"damping": 8, "delay": 1})
     train(model, optimizer, 3, lambda net, step: sum(0 * p.sum() for p in net[: 1 + step % 2]))
     optimizer.deliver()
     assert [p.max().item() for p in model] == pytest.approx([0.999**3, 0.999])

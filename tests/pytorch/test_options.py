@@ -286,3 +286,16 @@ def scaled_float16():
 
 def test_float16_gradients_are_unscaled_in_float32(ranks):
     ranks(2, scaled_float16)
+
+
+def buckets_alone():
+    def after(**options):
+        train(model := mlp(), ours(model, SPARSE, **options), 6)
+        return model
+
+    assert gap(after(buckets=3), after(buckets=3, overlap_backward=True)) == 0
+    assert gap(after(buckets=3), after()) > 0
+
+
+def test_buckets_alone_give_the_bits_of_the_overlap(ranks):
+    ranks(2, buckets_alone)

@@ -25,6 +25,7 @@ RECOMMENDED = {
     **{"ramp_steps": 64, "ramp_power": 1, "damping": 8, "delay": 1},
     **{"overlap_backward": True, "transport": None},
 }
+DEFAULT = {**RECOMMENDED, "recipe": None, "delay": 0, "overlap_backward": False}
 SLOW_LINKS = {"density": 0.055, "wire": "ternary", "block_length": 16, "damping": 16}
 on_cpus = pytest.mark.gloo_only("the choice of settings does not depend on the device")
 
@@ -33,18 +34,27 @@ def values():
     assert settings(ours(mlp(), RECIPE)) == RECOMMENDED
     slow = {"recipe": "slow_links"}
     assert settings(ours(mlp(), slow)) == {**RECOMMENDED, **SLOW_LINKS, **slow}
-    # These values are also the defaults without a recipe.
     given = {"density": 0.1, "wire": "float4", "block_length": 1, "ramp_steps": 0, "delay": 0}
     given.update(overlap_backward=False, damping=8, **slow)
     with announcements() as said:
         assert settings(ours(mlp(), given)) == {**RECOMMENDED, **given}
     assert not said
-    assert settings(ours(mlp(), {})) == {**RECOMMENDED, **given, "recipe": None}
+    assert settings(ours(mlp(), {})) == DEFAULT
+    assert settings(scape.SparseAdamS(mlp().parameters())) == DEFAULT
+    for options, changes in [
+        ({"damping": 8}, {"ramp_steps": 0}),
+        ({"ramp_steps": 64}, {"damping": 0}),
+        ({"density": 1}, {"damping": 0, "ramp_steps": 0}),
+        ({"delay": 1, "ramp_power": 0.5}, {}),
+    ]:
+        with announcements() as said:
+            assert settings(ours(mlp(), options)) == {**DEFAULT, **options, **changes}
+        assert not said
     with pytest.raises(ValueError, match="'fast', expected 'recommended', 'slow_links' or None"):
         ours(mlp(), {"recipe": "fast"})
     with pytest.raises(ValueError, match="recipe is True"):
         ours(mlp(), {"recipe": True})
-    with pytest.raises(ValueError, match="recipe|ramp_steps"):
+    with pytest.raises(ValueError, match="recipe|delay"):
         ours(mlp(), {} if dist.get_rank() else RECIPE)
 
 
@@ -104,8 +114,8 @@ def left_off():
         optimizer.average_gradients(torch.optim.SGD(model[2].parameters(), 0))
         return optimizer
 
-    def joined(model):
-        Join([optimizer := ours(model, RECIPE)], divide_by_initial_world_size=False)
+    def joined(model, **options):
+        Join([optimizer := ours(model, RECIPE, **options)], divide_by_initial_world_size=False)
         return optimizer
 
     def leading(model):
@@ -121,6 +131,7 @@ def left_off():
         (making(rank_local="2.bias"), ["delay"], "rank-local"),
         (making(**DENSE), ["damping", "ramp_steps", "delay"], "the density is 1"),
         (making(pipeline_group=dist.new_subgroups(1)[0]), ["overlap_backward"], "pipeline"),
+        (lambda model: joined(model, buckets=2), ["overlap_backward"], "Join"),
         (second, ["delay"], "average_gradients"),
         (joined, ["overlap_backward"], "Join"),
         (leading, ["delay"], "also_steps"),
@@ -180,6 +191,40 @@ def keeps_settings(folder):
 @on_cpus
 def test_a_resumed_run_keeps_its_settings_unless_the_script_changes_them(ranks, tmp_path):
     ranks(2, keeps_settings, tmp_path)
+
+
+def resumes_without_options(folder):
+    def new(**options):
+        return Run(**{"ramp_steps": None, **options})
+
+    for options, saving, kept in [
+        ({}, nullcontext(), {}),
+        ({}, recommending(damping=4, ramp_steps=5), {"damping": 4, "ramp_steps": 5}),
+        ({"damping": 8}, nullcontext(), {"ramp_steps": 0}),
+        ({"damping": 8}, as_release_0_7(), {"ramp_steps": 0}),
+        ({"ramp_steps": 5, "ramp_power": 0.5}, nullcontext(), {"damping": 0}),
+    ]:
+        with saving:
+            (run := new(**options)).train(0, 3)
+            run.save(folder)
+        expected = run.train(3, 7)
+        for way in WAYS:
+            (resumed := new()).load(folder, way)
+            assert settings(resumed.optimizer) == {**DEFAULT, **options, **kept}
+            assert resumed.train(3, 7) == expected
+
+    (run := new(density=1)).train(0, 3)
+    run.save(folder)
+    with announcements() as said:
+        (dense := new(density=1)).load(folder, "dcp")
+    assert not said and dense.train(3, 5) == run.train(3, 5)
+    (sparse := new()).load(folder, "dcp")
+    assert settings(sparse.optimizer) == {**DEFAULT, "ramp_steps": 0}
+
+
+@on_cpus
+def test_without_options_a_resumed_run_keeps_its_damping_and_warm_up(ranks, tmp_path):
+    ranks(2, resumes_without_options, tmp_path)
 
 
 def with_a_skipped_step(options, saved=None, first=0):

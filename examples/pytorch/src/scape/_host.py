@@ -34,6 +34,7 @@ from ._comm.topology import group_of_one as group_of_one
 from ._comm.topology import inherited as inherited
 from ._comm.topology import ranks_of
 from ._core import MOST_STEPS_APART as MOST_STEPS_APART
+from ._model.options import TORCH_FLAGS as TORCH_FLAGS
 from ._model.rank_local import RankLocal as RankLocal
 from ._model.recipe import Preset as Preset
 from ._model.recipe import describe
@@ -65,7 +66,6 @@ from ._state.local import own_tensors as own_tensors
 from ._state.local import warn_of_rank_0 as warn_of_rank_0
 from ._state.replica_keys import ranks_to_load as ranks_to_load
 from ._state.replica_keys import replicas_in as replicas_in
-from ._state.saved_settings import quarter_of as quarter_of
 from ._step import repeat
 from ._step.backward import displace_others
 from ._step.gradient_watch import GradientWatch as GradientWatch
@@ -92,17 +92,6 @@ def steps_taken(optimizer: SparseOptimizer) -> int:
     """Returns the largest per-parameter step count. Waits for the device."""
     optimizer._replica.join()
     return int(optimizer._replica.parameter_sets[0].engine.steps.max())
-
-
-def set_ramp_steps(optimizer: SparseOptimizer, steps: int) -> None:
-    """Collective. Sets the sparsity warm-up's length, and keeps the state and step count."""
-    optimizer._training.set_ramp_steps(steps)
-
-
-def recipe_sets_warm_up(optimizer: SparseOptimizer) -> bool:
-    """Whether the sparsity warm-up's length is a recipe's, or one that a checkpoint recorded."""
-    options = optimizer._training.options
-    return options.has_chosen("ramp_steps") and not options.choices.has_earlier_default
 
 
 def describe_settings(optimizer: SparseOptimizer) -> str:
@@ -153,9 +142,13 @@ def is_joinable(optimizer: SparseOptimizer) -> bool:
 
 
 def set_run_length(optimizer: SparseOptimizer, steps: int) -> None:
-    """Tells the optimizer the run's total number of steps. It then warns if a delay without damping
-    begins in the first half of the run."""
-    optimizer._training.run_length = int(steps)
+    """Collective. Tells the optimizer the run's total number of steps. A sparsity warm-up that is a
+    share of the run follows it. The optimizer also warns if a delay without damping begins in the
+    first half of the run."""
+    training = optimizer._training
+    training.run_length = int(steps)
+    if share := training.options.choices.warm_up_share:
+        training.set_ramp_steps(int(share * steps))
 
 
 def calls(optimizer: SparseOptimizer) -> int:

@@ -13,8 +13,7 @@ from torch.utils.hooks import RemovableHandle
 
 from ._comm.consistency import expect_agreement
 from ._model.groups import settings_of
-from ._model.options import DAMPING_NOT_GIVEN, not_given
-from ._model.options import TORCH_FLAGS as TORCH_FLAGS
+from ._model.options import TORCH_FLAGS, not_given
 from ._model.parameters import hidden_gradients, local
 from ._model.plain_sharding import ByGroup, PlainSharding
 from ._model.rank_local import RankLocal
@@ -30,7 +29,6 @@ from ._optimizer.regrouper import Regrouper
 from ._optimizer.training import Training, on_own_device
 from ._state.adamw import export_state
 from ._state.dcp import extend_default_planner
-from ._state.format import Part as Part  # was defined here
 from ._step import loss_scale
 from ._step.gradient_queue import CANNOT_DROP
 from ._step.repeat import take_repeated_step
@@ -99,9 +97,10 @@ class SparseOptimizer(torch.optim.Optimizer):
             delay off, and `damping=0` the last two. A resumed run keeps its saved settings.
         density: fraction of the parameters that are sent in a step; without damping, 1 is the dense
             optimizer. Tensors of one dimension are always sent.
-        ramp_steps: the sparsity warm-up, in which the density falls from 1. It defaults to none.
-            With `damping=0`, a density below 1 needs it: three quarters of the run, with a
-            ramp_power of 0.5.
+        ramp_steps: the sparsity warm-up, in which the density falls from 1. If it is not given, it
+            is 64, or none with `damping` or where everything is sent. A resumed run that passes
+            neither option keeps the saved values of both. With `damping=0`, a density below 1 needs
+            it: three quarters of the run, with a ramp_power of 0.5.
         ramp_power: step t of that warm-up sends density ** ((t / ramp_steps) ** ramp_power). Below
             1 it leaves the high densities sooner, so that the same bytes pay for a longer one.
         max_grad_norm: clips the norm of the ranks' mean gradient, as `clip_grad_norm_` does behind
@@ -145,8 +144,8 @@ class SparseOptimizer(torch.optim.Optimizer):
             `grad` is then None, all backward passes of a step but the last belong under `no_sync`,
             and clearing gradients before `step` has a cost: see `zero_grad`. Needs a `lag` of 1 or more.
         buckets: in how many parts the parameters of each dtype and sharding are sent, each with its
-            own top-k. By default 8, and fewer below 4 million parameters. Only with
-            `overlap_backward` or a bfloat16 residual.
+            own top-k. With `overlap_backward` or a bfloat16 residual the default is 8, and fewer
+            below 4 million parameters; otherwise there are none. Needs a `lag` of 1 or more.
         residual_dtype: "float32", or "bfloat16", which saves 2 bytes per parameter and needs a `lag`
             of 1 or more. torch's dtypes work too.
         split: for tensor or expert parallelism with plain tensors: maps a process group to the
@@ -228,7 +227,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         delay: int = not_given(0),
         delay_start: int | None = None,
         node_pg_options: dist.ProcessGroupNCCL.Options | None = None,
-        damping: int = DAMPING_NOT_GIVEN,
+        damping: int = not_given(0, "<8, or 0 with ramp_steps or density=1>"),
         transport: str | None = None,
         maximize: bool = False,
         amsgrad: bool = False,
@@ -252,15 +251,11 @@ class SparseOptimizer(torch.optim.Optimizer):
                 defaults["maximize"] = True
             super().__init__(params, defaults)
             options = fit_to_groups(options, self.param_groups)
-            is_open = damping is DAMPING_NOT_GIVEN and ramp_steps is None and not options.damping
-            if is_open:
-                options = options.with_default_damping(self.param_groups)
         except (TypeError, ValueError) as error:
             expect_agreement([process_group], {}, error)  # raises here, and in the others' build()
             raise
         followers = [other._training for other in self._followers]
         self._own_training: Training = Training(self, options, own, declared, followers)
-        self._training.has_default_damping = is_open
         self._regrouper = Regrouper(self._training)
         self._micro_batches = MicroBatches(self._training)
         self._checkpointer = Checkpointer(self._training, self._regrouper.note_loaded)

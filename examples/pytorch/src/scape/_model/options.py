@@ -4,8 +4,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
 from numbers import Integral, Real
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -18,7 +18,6 @@ from .._comm.transport import check_transport
 
 MOST_BUCKETS = 1024
 MOST_DIRECTIONS = 32
-DEFAULT_DIRECTIONS = 8
 
 T = TypeVar("T", int, float, str, bool)
 
@@ -49,24 +48,21 @@ def not_given(value: T, text: str | None = None) -> T:
     return cast(T, default)
 
 
-DAMPING_NOT_GIVEN = not_given(0, f"<{DEFAULT_DIRECTIONS}, or 0 with ramp_steps or density=1>")
-
-
 class Choices(NamedTuple):
     """What a recipe has decided; see recipe.py.
 
     Attributes:
         names: the options whose values it has chosen.
         left_off: the parts that it has left off, each with the reason.
-        is_default: whether a framework has applied it without being asked.
-        has_earlier_default: whether the run has resumed with the sparsity warm-up that frameworks
-            had up to release 0.7.0, which follows the run's length.
+        is_default: whether it applies although the script has named no recipe.
+        warm_up_share: unless it is 0, the sparsity warm-up is this fraction of the run, and follows
+            the run's length.
     """
 
     names: frozenset[str] = frozenset()
     left_off: tuple[tuple[str, str], ...] = ()
     is_default: bool = False
-    has_earlier_default: bool = False
+    warm_up_share: float = 0
 
 
 @dataclass(frozen=True)
@@ -75,7 +71,7 @@ class EngineOptions:
 
     rule: str
     density: float
-    ramp_steps: int  # -1 if neither ramp_steps nor damping is given
+    ramp_steps: int  # -1 if not given, which an undamped run may only be if it sends everything
     ramp_power: float
     beta1: float
     beta2: float
@@ -138,21 +134,6 @@ class Options(EngineOptions):
         overlaps, has_own_buffer = given["overlap_backward"], gradient_name != "grad"
         given["buckets"] = engine_buckets(given["buckets"], overlaps, given, has_own_buffer)
         return Options(**{f.name: given[f.name] for f in fields(Options)})
-
-    def with_default_damping(
-        self, groups: Sequence[Mapping[str, Any]], chosen: Container[object] | None = None
-    ) -> Options:
-        """Returns the options to use if neither damping nor ramp_steps was passed. Damping is then
-        enabled, unless every parameter is sent densely. `chosen` are the trained parameters; by
-        default, those that require a gradient."""
-        for group in groups:
-            is_sparse = (group.get("density") or self.density) != 1
-            matrices = (p for p in group["params"] if p.dim() > 1)
-            has_matrix = any(p.requires_grad if chosen is None else p in chosen for p in matrices)
-            # A pipeline stage without matrices enables damping too, since all stages must agree.
-            if is_sparse and (has_matrix or self.pipeline_group is not None):
-                return replace(self, damping=DEFAULT_DIRECTIONS, ramp_steps=0)
-        return replace(self, damping=0, ramp_steps=-1)
 
     def has_chosen(self, name: str) -> bool:
         """Whether the value of this option is the recipe's choice."""
@@ -247,8 +228,9 @@ def check_divide_factor(factor: object) -> None:
 def engine_buckets(
     buckets: int | None, overlap_backward: bool, options: Mapping[str, Any], always: bool
 ) -> int | None:
-    """Returns `buckets` if the options need buckets, and 0 otherwise. `always` forces buckets, as a
-    trainer's own gradient buffer requires. Raises TypeError or ValueError for invalid options."""
+    """Returns `buckets`, or 0 if it is None and no other option needs buckets. `always` forces
+    them, as a trainer's own gradient buffer requires. Raises TypeError or ValueError for invalid
+    options."""
     if not isinstance(overlap_backward, bool):
         raise TypeError(f"overlap_backward is {overlap_backward!r}, expected True or False")
     if (dtype := options["residual_dtype"]) not in ("float32", "bfloat16"):
@@ -258,12 +240,14 @@ def engine_buckets(
             raise TypeError(f"buckets is {buckets!r}, expected a whole number or None")
         if not 0 < buckets <= MOST_BUCKETS:
             raise ValueError(f"buckets is {buckets}, expected 1 to {MOST_BUCKETS}")
-    if not (overlap_backward or always) and dtype == "float32":
-        if buckets is not None:
-            raise ValueError("buckets needs overlap_backward=True or residual_dtype='bfloat16'")
+    needs = {
+        "overlap_backward": overlap_backward,
+        "this trainer": always,
+        "residual_dtype='bfloat16'": dtype == "bfloat16",
+        "buckets": buckets is not None,
+    }
+    if (option := next(filter(needs.get, needs), None)) is None:
         return 0
     if options["lag"] == 0:
-        option = "this trainer" if always else "residual_dtype='bfloat16'"
-        option = "overlap_backward" if overlap_backward else option
         raise ValueError(f"{option} needs the mask before the gradients, so lag must be 1 or more")
     return None if buckets is None else int(buckets)

@@ -4,11 +4,14 @@
 A recipe chooses only the options that the script has not passed, and `Options.choices` remembers
 which. Those may change later: a part is left off once it proves impossible, and a run that resumes
 gets its own settings back (see _state/saved_settings.py).
+
+A script that passes none of `recipe`, `damping` and `ramp_steps` gets the default: the recipe
+None, which has the recommended damping and sparsity warm-up, and nothing else.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -25,24 +28,32 @@ _OFF: dict[str, Any] = {
     "overlap_backward": False,
     "transport": None,
 }
-# A script that passes one of these options asks for the part that it configures.
-_IMPLIED_BY = {"delay": "delay_start", "overlap_backward": "buckets"}
+# The sparsity warm-up of an undamped run, as docs/recipe.md recommends it.
+_UNDAMPED_SHARE, _UNDAMPED_POWER = 0.75, 0.5
 
 # Maps parts of a recipe to the reasons for leaving them off. An empty reason is not announced.
 Obstacles = Mapping[str, str]
 
 
 class Preset(NamedTuple):
-    """What an integration passes as `recipe`. `is_default` is true if the script named none."""
+    """What an integration passes as `recipe`.
 
-    name: str
+    Attributes:
+        is_default: whether the script has named no recipe.
+        undamped_steps: the length of a run that has `damping=0` but no `ramp_steps`.
+    """
+
+    name: str | None
     obstacles: Obstacles
     is_default: bool = False
+    undamped_steps: int | None = None
 
 
 def values_of(name: object) -> dict[str, Any]:
     """Returns a recipe's keyword arguments. Raises TypeError or ValueError for an unknown name."""
     recipes = _core.recipes()
+    if name is None:
+        return {k: recipes["recommended"][k] for k in ("damping", "ramp_steps", "ramp_power")}
     if not isinstance(name, str) or name not in recipes:
         kind = ValueError if isinstance(name, str) else TypeError
         raise kind(f"recipe is {name!r}, expected {', '.join(map(repr, recipes))} or None")
@@ -51,22 +62,33 @@ def values_of(name: object) -> dict[str, Any]:
 
 def options_of(arguments: Mapping[str, Any], rule: str, gradient_name: str) -> Options:
     """Like Options.of(), but the recipe supplies the `arguments` that were not given."""
-    if (preset := arguments["recipe"]) is None:
-        return Options.of(arguments, rule, gradient_name)
-    if not isinstance(preset, Preset):
+    if not isinstance(preset := arguments["recipe"], Preset):
         preset = Preset(preset, {})
-    values = {k: v for k, v in values_of(preset.name).items() if not _is_given(k, arguments)}
-    implied = {part for part, option in _IMPLIED_BY.items() if arguments[option] is not None}
-    obstacles = {k: why for k, why in _obstacles_in(arguments).items() if k not in implied}
+    values, obstacles, share = values_of(preset.name), _obstacles_in(arguments), 0.0
+    is_default = preset.is_default
+    if preset.name is None:
+        is_default = not (_is_given("damping", arguments) or _is_given("ramp_steps", arguments))
+        values = values if is_default else {}
+    if preset.undamped_steps is not None:
+        share = _UNDAMPED_SHARE
+        values.update(ramp_steps=int(share * preset.undamped_steps), ramp_power=_UNDAMPED_POWER)
+        del obstacles["ramp_steps"]
+    # A script that says when the delay starts asks for the delay.
+    asked = set() if arguments["delay_start"] is None else {"delay"}
+    obstacles = {k: why for k, why in obstacles.items() if k not in asked}
+    values = {k: v for k, v in values.items() if not _is_given(k, arguments)}
     left_off = {k: why for k, why in {**obstacles, **preset.obstacles}.items() if k in values}
     values = {k: v for k, v in values.items() if k not in left_off}
     options = Options.of({**arguments, **values, "recipe": preset.name}, rule, gradient_name)
-    choices = Choices(frozenset(values.keys() - implied), (*left_off.items(),), preset.is_default)
+    choices = Choices(frozenset(values.keys() - asked), (*left_off.items(),), is_default, share)
     return replace(options, choices=choices)
 
 
 def fit_to_groups(options: Options, groups: Sequence[Mapping[str, Any]]) -> Options:
     """Leaves off the parts that the parameter groups have no use for."""
+    if options.recipe is None:
+        trained = {p for group in groups for p in group["params"] if p.requires_grad}
+        return fit_default(options, groups, trained)
     if not any(p.is_cuda for group in groups for p in group["params"]):
         options = without(options, {"transport": ""})
     is_dense = all((group.get("density") or options.density) == 1 for group in groups)
@@ -75,6 +97,24 @@ def fit_to_groups(options: Options, groups: Sequence[Mapping[str, Any]]) -> Opti
         parts = "damping", "ramp_steps", "delay"
         options = without(options, dict.fromkeys(parts, "the density is 1"))
     return options
+
+
+def fit_default(
+    options: Options, groups: Sequence[Mapping[str, Any]], trained: Container[object]
+) -> Options:
+    """Turns the default off while all `trained` parameters are sent in every step, and on again
+    once some are not. Options without the default stay as they are."""
+    if options.recipe is not None or not options.choices.is_default:
+        return options
+    # A pipeline stage without matrices has the default too, since all stages must agree.
+    is_stage = options.pipeline_group is not None
+    sparse = (g["params"] for g in groups if (g.get("density") or options.density) != 1)
+    if not any(is_stage or any(p.dim() > 1 and p in trained for p in each) for each in sparse):
+        return replace(options, damping=_OFF["damping"], ramp_steps=_OFF["ramp_steps"])
+    if options.ramp_steps != _OFF["ramp_steps"]:
+        return options
+    values = values_of(None)
+    return replace(options, damping=values["damping"], ramp_steps=values["ramp_steps"])
 
 
 def can_do_without(options: Options, part: str) -> bool:
@@ -94,8 +134,8 @@ def without(options: Options, obstacles: Obstacles) -> Options:
         if part == "delay":
             changes["delay_start"] = -1
         if part == "overlap_backward":
-            has_own_buffer = options.gradient_name != "grad"
-            changes["buckets"] = engine_buckets(None, False, vars(options), has_own_buffer)
+            buckets, has_own_buffer = options.buckets, options.gradient_name != "grad"
+            changes["buckets"] = engine_buckets(buckets, False, vars(options), has_own_buffer)
         options = replace(options, **changes)
     return options
 
@@ -127,7 +167,7 @@ def _is_given(name: str, arguments: Mapping[str, Any]) -> bool:
     return not isinstance(arguments[name], NotGiven)
 
 
-def _obstacles_in(arguments: Mapping[str, Any]) -> Obstacles:
+def _obstacles_in(arguments: Mapping[str, Any]) -> dict[str, str]:
     found = {}
     if _is_given("damping", arguments) and arguments["damping"] == 0:
         # Without damping, so short a warm-up and so early a delay would cost loss.

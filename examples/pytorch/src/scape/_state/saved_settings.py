@@ -7,7 +7,7 @@ transport are not kept, since they depend on the script and on the machines.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -38,7 +38,9 @@ def kept_names(options: Options) -> list[str]:
 def adopt(options: Options, record: Mapping[str, Any]) -> Options:
     """Returns `options` with the values of `record` in place of the recipe's."""
     kept = {name: _KEPT[name](record[name]) for name in kept_names(options) if name in record}
-    choices = options.choices._replace(has_earlier_default=False)
+    choices = options.choices
+    if "ramp_steps" in kept:
+        choices = choices._replace(warm_up_share=record.get("warm_up_share", 0))
     return replace(options, **kept, choices=choices)
 
 
@@ -54,17 +56,15 @@ def resumed(
         if not isinstance(parts[key], Stored):
             expect_present(parts[key], f"the state's entry '{key}'", ValueError)
     notes = read_notes(parts.get(f"{rank}-notes"))
-    if (record := notes.get("settings")) is None:
+    recommended = {**values_of(options.recipe), "delay_start": -1}
+    if "settings" in notes:
+        record = _still_wanted(options, notes["settings"], recommended)
+    else:
         sections = Record(parts[rank], parts.get(f"{rank}-checksums"), rank).header["sections"]
-        return _as_it_ran(options, "damping" in sections, "outcomes" in notes, run_length)
-    is_default = options.choices.is_default
-    is_other_recipe = not is_default and record["recipe"] not in (None, options.recipe)
-    # A dense run has no rule for sparsity to keep, and naming another recipe asks for a change.
-    if record["density"] == 1 or record["ramp_steps"] < 0 or is_other_recipe:
-        return adopt(options, {**values_of(options.recipe), "delay_start": -1})
-    if is_default:  # A script that stops passing one of these options gets its default back.
-        passed = _MESSAGES.keys() - record["chosen"]
-        record = {name: value for name, value in record.items() if name not in passed}
+        record = {**recommended, **inferred_settings(sections, notes, options.recipe, run_length)}
+    if record["damping"] and not (options.damping or options.has_chosen("damping")):
+        # A damped run's warm-up is too short for a script that has passed damping=0.
+        record = {name: value for name, value in record.items() if not name.startswith("ramp_")}
     return adopt(options, record)
 
 
@@ -74,22 +74,33 @@ def differences(old: Options, new: Options) -> str:
     return ", ".join(f"{name}={getattr(new, name)!r}" for name in changed)
 
 
-def quarter_of(run_length: int) -> int:
-    """Returns the length of a framework's sparsity warm-up in an undamped run."""
-    return int(run_length) // 4
+def _still_wanted(
+    options: Options, saved: dict[str, Any], recommended: dict[str, Any]
+) -> dict[str, Any]:
+    """Returns the `saved` settings that still apply to this script, or else the `recommended`."""
+    if options.recipe is None:
+        was_dense = saved["density"] == 1 and not saved["damping"]
+        return {**recommended, "ramp_steps": 0} if was_dense else saved
+    is_default = options.choices.is_default
+    is_other_recipe = not is_default and saved["recipe"] not in (None, options.recipe)
+    # A dense run has no rule for sparsity to keep, and naming another recipe asks for a change.
+    if saved["density"] == 1 or saved["ramp_steps"] < 0 or is_other_recipe:
+        return recommended
+    # A script that stops passing one of these options gets its default back.
+    passed = _MESSAGES.keys() - saved["chosen"] if is_default else set()
+    return {name: value for name, value in saved.items() if name not in passed}
 
 
-def _as_it_ran(options: Options, is_damped: bool, delays: bool, run_length: int | None) -> Options:
-    """Infers the settings of a state of release 0.7.0 or earlier, which recorded none. Its warm-up
-    is taken to be that release's default."""
-    has_quarter = not is_damped and run_length is not None
-    record = {
-        "damping": values_of(options.recipe)["damping"] if is_damped else 0,
-        "ramp_steps": quarter_of(run_length or 0) if has_quarter else 0,
-        "ramp_power": 1,
-        "delay": delays,
-        "delay_start": -1,
-    }
-    options = adopt(options, record)
-    follows = has_quarter and options.has_chosen("ramp_steps")
-    return replace(options, choices=options.choices._replace(has_earlier_default=follows))
+def inferred_settings(
+    sections: Container[str], notes: Container[str], recipe: str | None, run_length: int | None
+) -> dict[str, Any]:
+    """Infers the settings of a state of release 0.7.0 or earlier, which recorded none, as far as
+    they differ from those of `recipe`. A damped run had no sparsity warm-up by default. Under a
+    framework, which knows the `run_length`, an undamped one had a quarter of the run."""
+    settings: dict[str, Any] = {"ramp_steps": 0, "ramp_power": 1, "delay": "outcomes" in notes}
+    if "damping" in sections:
+        return settings
+    if run_length is not None:
+        return {**settings, "damping": 0, "ramp_steps": run_length // 4, "warm_up_share": 0.25}
+    # The run may have been dense, so the optimizer's own default keeps its damping.
+    return settings if recipe is None else {**settings, "damping": 0}

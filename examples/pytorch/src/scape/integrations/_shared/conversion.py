@@ -15,7 +15,13 @@ from ..._host import entries_of
 from ..._torch import internals
 from ...amp import GradScaler
 from ...optimizer import SparseOptimizer
-from .options import as_dict, is_damped, keyword_arguments, pop_optimizer_class, set_recipe
+from .options import (
+    as_dict,
+    keyword_arguments,
+    pop_optimizer_class,
+    set_recipe,
+    set_undamped_warm_up,
+)
 
 _follow_the_framework: weakref.WeakSet[SparseOptimizer] = weakref.WeakSet()
 
@@ -25,8 +31,8 @@ class Conversion:
 
     The options are SparseAdamW's keyword-only arguments except `model`, and three more:
 
-    `total_steps` is the number of optimizer steps in the run. Without a recipe or damping,
-    `ramp_steps` defaults to a quarter of it. If it is unknown, damping replaces that warm-up.
+    `total_steps` is the number of optimizer steps in the run. With `damping=0`, the sparsity
+    warm-up defaults to three quarters of it.
 
     `optimizer_class` is scape.SparseAdamW or scape.SparseAdamS.
 
@@ -98,20 +104,12 @@ class Conversion:
         dense = options.get("density") == 1 and all(
             group.get("density") in (None, 1) for group in optimizer.param_groups
         )
-        if not dense:
-            set_recipe(options, delivers, {})
-        # A recipe needs the length too, to resume a run that an earlier release has saved.
+        # A recipe needs the length too, to resume a run whose state has no settings.
         derived = options.get("ramp_steps") is None and not (dense or options.get("damping"))
         steps = self.total_steps or (total_steps() if derived else None)
-        if derived and not is_damped(options):
-            if steps is not None:
-                options["ramp_steps"] = _host.quarter_of(steps)
-            elif "damping" in options:
-                raise ValueError(
-                    "scape: the sparsity warm-up needs the length of the run; pass the option "
-                    "total_steps or Lightning's max_steps, in optimizer steps, or replace "
-                    "damping=0 with recipe='recommended'"
-                )
+        if not dense:
+            set_recipe(options, delivers, {})
+            set_undamped_warm_up(options, steps)
         sparse: SparseOptimizer = self._class.from_optimizer(optimizer, **options)
         if steps is not None:
             _host.set_run_length(sparse, steps)
@@ -128,8 +126,6 @@ def follow_run_length(optimizer: SparseOptimizer, total_steps: Callable[[], int 
     not set by the user or a recipe.
     """
     if optimizer in _follow_the_framework and (steps := total_steps()) is not None:
-        if not _host.recipe_sets_warm_up(optimizer):
-            _host.set_ramp_steps(optimizer, _host.quarter_of(steps))
         _host.set_run_length(optimizer, steps)
 
 

@@ -7,8 +7,8 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
-from ..._host import Preset
-from ...optimizer import TORCH_FLAGS, SparseAdamW, SparseOptimizer
+from ..._host import TORCH_FLAGS, Preset
+from ...optimizer import SparseAdamW, SparseOptimizer
 
 
 def as_dict(options: Mapping[str, Any] | None) -> dict[str, Any]:
@@ -40,9 +40,20 @@ def set_recipe(options: dict[str, Any], delivers: bool, obstacles: Mapping[str, 
         options["recipe"] = Preset("recommended", lacking, is_default=True)
 
 
-def is_damped(options: Mapping[str, Any]) -> bool:
-    """Whether the options or their recipe ask for damping."""
-    return bool(options.get("damping", options.get("recipe")))
+def set_undamped_warm_up(options: dict[str, Any], steps: int | None) -> None:
+    """Call it after set_recipe(). If a sparse run of so many `steps` has `damping=0` but no
+    `ramp_steps`, it gets the long warm-up that replaces damping. Raises ValueError if `steps` is
+    then None.
+    """
+    if options.get("damping") != 0 or options.get("ramp_steps") is not None:
+        return
+    if steps is None:
+        raise ValueError(
+            "scape: the sparsity warm-up needs the length of the run; pass the option "
+            "total_steps or Lightning's max_steps, in optimizer steps, or replace "
+            "damping=0 with recipe='recommended'"
+        )
+    options["recipe"] = (options.get("recipe") or Preset(None, {}))._replace(undamped_steps=steps)
 
 
 def keyword_arguments() -> list[str]:

@@ -13,8 +13,7 @@ from torchtitan.distributed import cuda_graph
 from torchtitan.quantization.utils import has_quantization
 from torchtitan.trainer import Trainer
 
-from ..._host import quarter_of
-from .._shared.options import as_dict, is_damped
+from .._shared.options import as_dict, set_undamped_warm_up
 from .._shared.pretraining import Options
 
 
@@ -32,8 +31,8 @@ def options_of(config: Trainer.Config) -> Options:
         if membership.get("pg_options") is not None:
             obstacles["transport"] = "the membership has pg_options for NCCL"
     options.set_recipe(delivers=True, obstacles=obstacles)
-    if not is_damped(arguments):
-        arguments.setdefault("ramp_steps", quarter_of(config.training.steps))
+    if arguments.get("density") != 1:
+        set_undamped_warm_up(arguments, config.training.steps)
     refusal = _overlap_refusal(config)
     arguments.setdefault("overlap_backward", not refusal and arguments.get("lag") != 0)
     if arguments["overlap_backward"] and refusal:

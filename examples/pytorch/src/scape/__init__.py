@@ -17,9 +17,9 @@ from . import _cpu_check  # noqa: F401 (the check must precede _core)
 from ._comm.communicator import PeerError
 from ._compare.compare import compare
 from ._compare.comparison import Comparison, Curves
+from ._state.migrations import LoadPlanner
 from ._version import __version__ as __version__
 from .amp import GradScaler
-from .checkpoint import LoadPlanner
 from .optimizer import SparseAdamS, SparseAdamW
 
 __all__ = [

@@ -96,10 +96,17 @@ class ParameterSet:
         divisor: float,
         meshes: Iterable[Ranks] = (),
     ) -> None:
-        """`between` is the process group of the sparse sync, and `within` the group of this rank's
-        node under hierarchical sync. `engine_buckets` is 0 for no buckets, and None for the
-        default. The ranks' mean gradient is divided by `divisor`. `meshes` are the keys of
-        ModelParts.meshes."""
+        """Lays the parameters out. start_engine() then makes their C++ optimizer.
+
+        Args:
+            parameters: the set's parameters, in the order of the engine's flat vector.
+            between: the process group that syncs them sparsely.
+            within: the group of this rank's node under hierarchical sync, and otherwise None.
+            engine_buckets: the number of buckets, 0 for none, or None for the default.
+            divisor: a number by which the ranks' mean gradient is divided.
+            meshes: the ranks of each model-parallel group that this rank is in. If a group does
+                not split these parameters, its ranks hold copies of them.
+        """
         self.parameters, self._own_divisor, self._divisor = parameters, divisor, divisor
         self._shares: list[int] = []
         self._has_divided = False  # Whether the engine's divisor may differ from its initial 1.
@@ -116,7 +123,8 @@ class ParameterSet:
         self.comm, self._within = Communicator(between, self.table.device), within
         self.withheld: set[int] = set()
         self.turns = Turns(self.table.device)
-        # By group, the factor of what the step in flight will add to held master weights.
+        # scale_quantization_error() cannot reach the error of a delayed step in flight. Its factor
+        # waits here, by parameter group, and scales what that step adds to held master weights.
         self._late_factors: dict[int, float] = {}
         self.in_flight: Callable[[], Held] | None = None
         self.gradients: list[torch.Tensor] = []

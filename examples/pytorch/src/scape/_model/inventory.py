@@ -67,9 +67,6 @@ class ModelInventory:
         mark_shared(self.synced, [*self.others.values(), *own])
         self.split = [*dict.fromkeys(g for p in self.synced for g in p.split_over())]
 
-    def has_unsynced_entries(self) -> bool:
-        return bool(self.local) or len(self.entries) != len(self.synced)
-
     def facts(self) -> dict[str, Any]:
         """Returns what all replicas must agree on, for expect_agreement()."""
         part = " and ".join(f"part {dist.get_rank(g)} of {g.size()}" for g in self.split)

@@ -31,8 +31,8 @@ class Parameter:
     group: int  # in param_groups
     listed: bool = True  # until it is removed from there
     shared: bool = False  # another tensor has the same memory
-    # A placeholder only fills a place in the layout: `tensor` is no one's, and never listed.
-    placeholder: bool = False
+    # If all parameters are rank-local, one unlisted element stands in for the synced ones.
+    is_stand_in: bool = False
     split: list[dist.ProcessGroup] = field(default_factory=list)  # of a plain tensor
     tied: dist.ProcessGroup | None = None  # the stages that have a copy
     gradient_name: str = "grad"  # a trainer may accumulate in a buffer of its own
@@ -159,34 +159,23 @@ def separate(
                 "process_group is its replicas, or this rank alone"
             )
     synced = [p for p in first.values() if p.tensor not in rank_local]
-    # Without a bucket nothing would carry the step's norm and skip flag.
-    return synced or [_placeholder("placeholder", own[0].tensor.new_zeros(1))], own
+    if not synced:  # Without an engine, nothing would carry the step's norm and skip flag.
+        zero = own[0].tensor.new_zeros(1).requires_grad_()
+        synced = [Parameter("placeholder", zero, 0, listed=False, is_stand_in=True)]
+    return synced, own
 
 
 def in_forward_order(parameters: list[Parameter], model: torch.nn.Module | None) -> list[Parameter]:
     """A guess at the order in which the forward pass uses them. One that is placed too late holds
     back all buckets before it, so those whose place is unknown come first, after the tied ones,
-    whose gradients are complete only at the step. Placeholders are last."""
-    real = [p for p in parameters if not p.placeholder]
+    whose gradients are complete only at the step."""
+    order = [*parameters]
     if model is not None:
         places = {tensor: k for k, tensor in enumerate(model.parameters())}
-        real.sort(key=lambda p: places.get(p.tensor, -1))
-    elif len({p.group for p in real}) > 1:  # biases and norms tend to have a group of their own
-        real.sort(key=lambda p: p.tensor.dim() > 1)
-    real.sort(key=lambda p: p.tied is None)
-    return real + [p for p in parameters if p.placeholder]
-
-
-def with_placeholders(entries: list[Parameter], synced: list[Parameter]) -> list[Parameter]:
-    """The layout of releases that synced every entry, also repeated and rank-local ones."""
-    kept = set(synced)
-    return [
-        p if p in kept else _placeholder(p.name, torch.zeros_like(p.tensor)) for p in entries
-    ]
-
-
-def _placeholder(name: str, zeros: torch.Tensor) -> Parameter:
-    return Parameter(name, zeros.requires_grad_(), 0, listed=False, placeholder=True)
+        order.sort(key=lambda p: places.get(p.tensor, -1))
+    elif len({p.group for p in order}) > 1:  # biases and norms tend to have a group of their own
+        order.sort(key=lambda p: p.tensor.dim() > 1)
+    return sorted(order, key=lambda p: p.tied is None)
 
 
 def mark_shared(parameters: list[Parameter], others: Iterable[torch.Tensor]) -> None:

@@ -82,7 +82,7 @@ def _own_facts(training: Training) -> dict[str, Any]:
     facts["the place within its replica"] = training.replica.parts.position()
     facts.update(training.inventory.facts())
     synced = (p for each in training.replica.parameter_sets for p in each.parameters)
-    for i, p in enumerate(p for p in synced if not p.placeholder):
+    for i, p in enumerate(p for p in synced if not p.is_stand_in):
         where = f"in group {p.group}" if p.listed else "in no group"
         facts[f"parameter '{p.saved_name}'"] = f"number {i} of the layout, {where}"
     return facts
@@ -100,7 +100,7 @@ def offered_settings(training: Training) -> LeaderSettings:
     sets = [*map(SetNotes.of, training.replica.parameter_sets)]
     limit, kept = training.optimizer.max_grad_norm, record_of(training.options)
     schedule = training.replica.schedule.notes()
-    return LeaderSettings(options, limit, training.replica.placeholders, sets, schedule, kept)
+    return LeaderSettings(options, limit, sets, schedule, kept)
 
 
 def trained_tensors(training: Training) -> dict[str, torch.Tensor]:

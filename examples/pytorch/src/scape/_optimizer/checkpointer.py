@@ -16,7 +16,7 @@ from .._model.groups import settings_of
 from .._model.options import Options
 from .._model.parameters import named_entries
 from .._regroup.transfer import equalize_copies
-from .._state import rank_files, saved_settings
+from .._state import migrations, rank_files, saved_settings
 from .._state.adamw import AdamWState, is_adamw_state
 from .._state.failed import FailedState
 from .._state.format import (
@@ -26,7 +26,6 @@ from .._state.format import (
     find_parts,
     gather_parts,
     has_failed,
-    has_placeholders,
     merged,
     own_parts,
     parameters_in,
@@ -120,13 +119,14 @@ class Checkpointer:
         if not isinstance(state_dict, list) and rank_files.is_index(state_dict):
             rank_files.load(training.optimizer, state_dict, group)
             return
-        states = state_dict if isinstance(state_dict, list) else [state_dict]
+        is_list = isinstance(state_dict, list)
+        states = [*map(migrations.upgraded_state_dict, state_dict if is_list else [state_dict])]
         chosen = self._trained_in(states)
         differs = chosen != tensors_with_state(training)
         expect_agreement([group], {"whether the state trains other parameters": differs})
         options, changes = self._options_for(states)
         with training_only(training, chosen, options) if differs or changes else nullcontext():
-            self._load(state_dict, inherited)
+            self._restore(*self._validate(states if is_list else states[0], inherited))
         if not (differs or changes):
             training.options = options  # Only its `choices` can differ.
         if changes:
@@ -152,7 +152,7 @@ class Checkpointer:
         training = self._training
         present = tensors_with_state(training)
         trained, untrained = parameters_in(states, self._replica)
-        if not trained:  # This is AdamW's state, or one of release 0.2.
+        if not trained:  # Like AdamW's, this state does not name its parameters.
             return present.union(training.tracker.new_tensors())
         entries = named_entries(training.optimizer.param_groups, training.rank_local.model)
         names = {p: name for name, p, _ in entries}
@@ -160,21 +160,6 @@ class Checkpointer:
         kept = {p for p in present if names[p] in trained or names[p] not in untrained}
         missing = trained - {names[p] for p in kept}
         return kept.union(p for p, name in names.items() if name in missing) or present
-
-    def _load(self, state_dict: Any, inherited: Callable[[Any], None]) -> None:
-        training, replica = self._training, self._replica
-        group = replica.replicas.group
-        if training.inventory.has_unsynced_entries():
-            first = state_dict[0] if isinstance(state_dict, list) and state_dict else state_dict
-            placeholders = has_placeholders(first, len(training.inventory.entries))
-            expect_agreement([group], {"the state's layout": int(placeholders)})
-            if placeholders != replica.placeholders:
-                training.change_layout(placeholders)
-        try:
-            self._restore(*self._validate(state_dict, inherited))
-        except ValueError:
-            training.use(replica)
-            raise
 
     def _validate(
         self, state_dict: Any, inherited: Callable[[Any], None]
@@ -229,7 +214,8 @@ class Checkpointer:
     def _read(self, state_dict: dict[str, Any]) -> SavedState | AdamWState:
         if isinstance(state_dict.get("state"), dict) and "param_groups" in state_dict:
             if (parts := find_parts(state_dict["state"])) is not None:
-                return (FailedState if has_failed(parts) else SavedState)(parts, self._replica)
+                kind = FailedState if has_failed(parts) else SavedState
+                return kind(parts, self._training.inventory, self._replica)
             if is_adamw_state(state_dict):
                 return AdamWState(state_dict, self._training.optimizer.param_groups, self._replica)
             entries = state_dict["state"].values()
@@ -277,5 +263,5 @@ class Checkpointer:
         present = tensors_with_state(training)
         entries = named_entries(groups, training.rank_local.model)
         untrained = [name for name, p, _ in entries if p not in present]
-        replica, settings = self._replica, saved_settings.record_of(training.options)
-        return own_parts(replica, groups, replica.placeholders, means, untrained, settings)
+        settings = saved_settings.record_of(training.options)
+        return own_parts(self._replica, groups, means, untrained, settings)

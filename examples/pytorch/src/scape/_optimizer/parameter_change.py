@@ -149,7 +149,7 @@ def _make_replica(training: Training, chosen: set[torch.Tensor]) -> Replica:
     if training.has_default_damping:
         training.options = training.options.with_default_damping(param_groups, chosen)
     own = LocalOptimizer(inventory.local, training.rank_local, training.options.rule, old.replicas)
-    new = training.make_replica(old.replicas, parts, own, groups, placeholders=False)
+    new = training.make_replica(old.replicas, parts, own, groups)
     is_alike = parts is old.parts and groups.private is old.groups.private
     new.overlap_masks = old.overlap_masks and (new.overlap_masks or is_alike)
     training.limit_mask_overlap(new)

@@ -440,8 +440,7 @@ class Regrouper:
             attempt.private.append(tail.replicas)
 
         groups, replicas = OwnGroups(private, tail, copies[0]), Communicator(group, device)
-        placeholders = settings.placeholders
-        replica = training.make_replica(replicas, parts, old.local, groups, placeholders, options)
+        replica = training.make_replica(replicas, parts, old.local, groups, options)
         attempt.replicas.append(replica)
         if options.overlap_masks is None and not options.runs_beside_model:
             # NCCL can deadlock if two groups run concurrently. A single-process job has no other

@@ -27,7 +27,7 @@ from .._model.inventory import ModelInventory
 from .._model.matrices import Layer, suspected_transposed_models
 from .._model.options import Options
 from .._model.parallel import ModelParts, is_distributed
-from .._model.parameters import local, with_placeholders
+from .._model.parameters import local
 from .._model.plain_sharding import PlainSharding
 from .._model.rank_local import RankLocal
 from .._regroup.admission import within_replica
@@ -235,7 +235,7 @@ class Training:
             tail = TailGroups(group, size, parts, device, None, options.node_pg_options)
         groups = OwnGroups(private, tail, old.groups.parts if old else None)
         own = LocalOptimizer(inventory.local, self.rank_local, options.rule, replicas)
-        self._start(self.make_replica(replicas, parts, own, groups, placeholders=False), old)
+        self._start(self.make_replica(replicas, parts, own, groups), old)
 
         job = torch.tensor(random_id(), device=device)
         self.replica.copy_from_first([job, *map(local, inventory.others.values())])
@@ -364,26 +364,16 @@ class Training:
         parts: ModelParts,
         own: LocalOptimizer,
         groups: OwnGroups,
-        placeholders: bool,
         options: Options | None = None,
     ) -> Replica:
         """Collective. Returns a new Replica, without starting its engines or switching to it. By
         default it has the present options."""
         synced = self.inventory.synced
-        if placeholders:
-            synced = with_placeholders(self.inventory.entries, synced)
         audited = parts if groups.parts is None else groups.parts.parts
         elsewhere = self.tensors_of_followers()
         audit = Audit(replicas, audited, synced, self.rank_local, self.declared, elsewhere)
         options, size = options or self.options, self.node_size
-        return Replica(synced, own, replicas, parts, audit, options, groups, size, placeholders)
-
-    def change_layout(self, placeholders: bool) -> None:
-        """Collective. Switches to a new Replica with initial state, whose layout has or lacks the
-        placeholder parameters that checkpoints of earlier releases need."""
-        old = self.replica
-        new = self.make_replica(old.replicas, old.parts, old.local, old.groups, placeholders)
-        self._start(new, old)
+        return Replica(synced, own, replicas, parts, audit, options, groups, size)
 
     def limit_mask_overlap(self, new: Replica) -> None:
         if self.followers and self.options.overlap_masks is None and new.groups.private is None:
@@ -404,7 +394,7 @@ class Training:
         self.replica, own = replica, replica.local.parameters
         if replica.queue is not None:
             replica.queue.observers = self.observers
-        self.parameters = [p for p in (*self.inventory.synced, *own) if not p.placeholder]
+        self.parameters = [p for p in (*self.inventory.synced, *own) if not p.is_stand_in]
         self.tracker = GroupTracker(self.optimizer.param_groups, replica.parameter_sets, own)
 
     def attach(self, has_state: bool) -> None:

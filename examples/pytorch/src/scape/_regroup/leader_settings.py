@@ -43,15 +43,12 @@ class LeaderSettings(NamedTuple):
 
     Attributes:
         options: each parameter group's options, such as the learning rate that a scheduler has set.
-        placeholders: whether the flat layout comes from a loaded checkpoint that has placeholders,
-            which are dummy tensors that only fill a position in the layout.
         schedule: the history of the learning rates, as ScheduleWatch.notes() returns it.
         kept: the settings that a recipe may choose; see _state/saved_settings.py.
     """
 
     options: list[dict[str, Any]]
     max_grad_norm: float | None
-    placeholders: bool
     sets: list[SetNotes]
     schedule: dict[str, Any]
     kept: dict[str, Any] | None = None

@@ -43,7 +43,7 @@ def export_state(replica: Replica, allow_in_flight: bool = False) -> Entries:
     for parameter_set in replica.parameter_sets:
         parameter_set.table.expect_shapes()
     entries = {
-        p.tensor: gather_entry(parameter_set, i, step, replica.replicas)
+        p.tensor: _gather_entry(parameter_set, i, step, replica.replicas)
         for parameter_set in replica.parameter_sets
         for i, (p, step) in enumerate(
             zip(parameter_set.parameters, parameter_set.engine.steps.tolist())
@@ -55,7 +55,7 @@ def export_state(replica: Replica, allow_in_flight: bool = False) -> Entries:
     return entries
 
 
-def gather_entry(
+def _gather_entry(
     parameter_set: ParameterSet, i: int, step: int, replicas: Communicator
 ) -> dict[str, Any]:
     """Collective. AdamW's entry for one parameter; AdamS gives a second moment of zeros."""

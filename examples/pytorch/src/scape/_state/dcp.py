@@ -24,8 +24,9 @@ from torch.distributed.checkpoint import FileSystemReader, LoadPlan, Metadata
 from torch.distributed.checkpoint.metadata import MetadataIndex
 
 from .._torch.patches import Patch, wrap
+from . import migrations
 from .async_save import extend_async_save
-from .format import KEY, find_parts, has_failed, rank_of
+from .format import KEY, has_failed, rank_of
 from .replica_keys import all_replicas, ranks_to_load, replicas_in
 from .stored import Read, Stored, stored_tensor
 
@@ -121,8 +122,8 @@ def fit_states(state_dict: dict[str, Any], metadata: Metadata, all_ranks: bool) 
     for path, node in _dicts(state_dict, ""):
         if isinstance(node, Template) and not node:
             node.update(node.entries({key[len(path) :] for key in saved if key.startswith(path)}))
-        if f"{path}state.ranks" in saved and isinstance(node.get("state"), dict):
-            places.update(_fit_release_0_2(node, path, saved, all_ranks))
+        if (parts := migrations.fit_template(node, path, saved)) is not None:
+            places.update(_fit_parts(parts, f"{path}state.", "", saved, all_ranks))
         for key in [key for key in node if f".{path}{key}".endswith(f".{KEY}.ranks")]:
             # The key has a prefix where get_state_dict has flattened the state.
             places.update(_fit_parts(node, path, key.removesuffix("ranks"), saved, all_ranks))
@@ -178,17 +179,3 @@ def _saved_ranks(own: list[str], there: list[str], all_ranks: bool) -> set[str]:
         )
     }
     return ranks or set(map(rank_of, there if all_ranks else own))
-
-
-def _fit_release_0_2(
-    optimizer: dict[str, Any], path: str, saved: Mapping[str, Any], all_ranks: bool
-) -> Places:
-    parts = find_parts(optimizer["state"])
-    if parts is None:
-        return {}
-    optimizer["state"] = {**parts, "ranks": int(parts["ranks"])}
-    for g, group in enumerate(optimizer["param_groups"]):
-        for option in ("betas", "eps"):
-            if f"{path}param_groups.{g}.{option}" not in saved:
-                group.pop(option, None)
-    return _fit_parts(optimizer["state"], f"{path}state.", "", saved, all_ranks)

@@ -8,6 +8,7 @@ import warnings
 from .._comm.collectives import objects_of
 from .._core import MOST_STEPS_APART
 from .._engine.turns import Turns
+from .._model.inventory import ModelInventory
 from .._model.parameters import Parameter
 from .._step.replica import Replica
 from .format import Parts
@@ -22,7 +23,7 @@ class FailedState(SavedState):
     every rank needs all surviving parts.
     """
 
-    def __init__(self, parts: Parts, replica: Replica) -> None:
+    def __init__(self, parts: Parts, inventory: ModelInventory, replica: Replica) -> None:
         # Compare the records of all model partitions, since all must resume at the same step.
         records = (key for key in parts if f"{key}-checksums" in parts)
         headers = {key: Record(parts[key], key=key).header for key in records}
@@ -35,7 +36,7 @@ class FailedState(SavedState):
                     "they were not saved after the same failure"
                 )
         self._reached = steps, furthest - steps
-        super().__init__(parts, replica)
+        super().__init__(parts, inventory, replica)
         self._notes = {k: v for k, v in self._notes.items() if k not in ("in_flight", "outcomes")}
         self.groups = None
 

@@ -15,9 +15,8 @@ first parameter's entry holds everything and the others a 0:
                "<global rank>-replica-...": one byte; see replica_keys.py}}
 
 Keys differ between ranks, so that torch.distributed.checkpoint does not deduplicate the entries.
-All values are tensors, because it misplaces other types under an integer key. In release 0.2,
-"state" itself was this dict, with one parameter set and no notes. In a state that is being loaded,
-any byte tensor may be replaced by a Stored, which reads lazily from a file.
+All values are tensors, because it misplaces other types under an integer key. In a state that is
+being loaded, any byte tensor may be replaced by a Stored, which reads lazily from a file.
 """
 
 from __future__ import annotations
@@ -49,6 +48,7 @@ from .stored import Entry, in_memory
 KEY = "scape"
 _FAILED = "-failed"
 Parts = dict[str, Any]
+Notes = dict[str, Any]
 
 
 class Part(dict[str, Any]):
@@ -109,15 +109,13 @@ def expect_describable(replica: Replica) -> None:
 def own_parts(
     replica: Replica,
     groups: Sequence[dict[str, Any]],
-    placeholders: bool,
-    means: list[np.ndarray] | None = None,
-    untrained: Sequence[str] = (),
-    settings: Mapping[str, Any] | None = None,
+    means: list[np.ndarray] | None,
+    untrained: Sequence[str],
+    settings: Mapping[str, Any],
 ) -> Parts:
     """Returns this rank's state entries, in the format that the module's docstring describes.
 
-    `placeholders` says whether the parameter sets come from parameters.with_placeholders(). The
-    notes (JSON metadata) list a set's tensors in the order of its record. For "starts", see Layout.
+    The notes (JSON) list a set's tensors in the order of its record. For "starts", see Layout.
 
     If `means` is given, each record stores this rank's shard of the mean error-feedback residual
     from that list. If the list is empty, the call is collective and fills it.
@@ -129,7 +127,6 @@ def own_parts(
     local_names = [p.name for p in replica.local.parameters]
     notes = {
         "ranks_per_node": replica.ranks_per_node,
-        "placeholders": placeholders,
         "groups": [plain_options(group) for group in groups],
         "buckets": [
             {
@@ -143,7 +140,7 @@ def own_parts(
         ],
         **delay_notes(replica),
         **replica.schedule.notes(),
-        **({"settings": settings} if settings else {}),
+        "settings": settings,
         **({"repeats": replica.repeats} if replica.repeats else {}),
         **({"untrained": untrained} if untrained else {}),
         **({"rank_local": local_names} if local_names else {}),
@@ -212,9 +209,7 @@ def gather_parts(own: Parts, comm: Communicator, to: int) -> Parts | None:
 
 
 def find_parts(state: dict[Any, Any]) -> Parts | None:
-    """Finds scape's entries in the "state" of a state_dict of any release."""
-    if "ranks" in state:
-        return state
+    """Finds scape's entries in the "state" of a state_dict."""
     entries = (entry.get(KEY) for entry in state.values() if isinstance(entry, dict))
     return next((parts for parts in entries if isinstance(parts, dict) and "ranks" in parts), None)
 
@@ -249,20 +244,6 @@ def merged(state_dicts: Sequence[Any], replica: Replica) -> dict[str, Any]:
         raise ValueError("the list of states is empty")
     first = groups[0] if groups else state_dicts[0]["param_groups"]
     return {"state": {0: {KEY: every}}, "param_groups": first}
-
-
-def has_placeholders(state_dict: Any, entries: int) -> bool:
-    """Whether a saved state has a slot for each of the `entries` parameters in param_groups, even
-    repeated and rank-local ones. Releases that wrote no "placeholders" note saved such states.
-    Returns False for an invalid state.
-    """
-    try:
-        parts = find_parts(state_dict["state"]) or {}
-        notes = read_notes(next((parts[key] for key in parts if key.endswith("-notes")), None))
-        places = sum(len(each["steps"]) for each in notes["buckets"]) if notes else entries
-        return bool(parts) and bool(notes.get("placeholders", places == entries))
-    except (AttributeError, KeyError, TypeError, ValueError):
-        return False
 
 
 def own_entries(state_dicts: Sequence[Any], replica: Replica) -> tuple[Parts, str] | None:
@@ -305,7 +286,7 @@ def restore_rank_local(model: torch.nn.Module, state_dict: dict[str, Any]) -> bo
     return True
 
 
-def read_notes(packed: Entry | None) -> dict[str, Any]:
+def read_notes(packed: Entry | None) -> Notes:
     if packed is None:
         return {}
     try:

@@ -5,12 +5,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import accumulate
 
 from .. import _core
 from .._engine.parameter_set import ParameterSet
-
-_FLAT_ALIGNMENT = 128
 
 
 @dataclass(frozen=True)
@@ -48,12 +45,3 @@ def layout_of(parameter_set: ParameterSet) -> Layout:
         list(parameter_set.engine.boundaries),
         parameter_set.comm.size,
     )
-
-
-def flat_starts(lengths: Sequence[int], position: int, ranks_per_node: int) -> list[int]:
-    """Reconstructs Layout.starts for an old state that does not store them. Those releases
-    concatenated the whole tensors, of these `lengths`, and gave each rank of a node an equal slice.
-    """
-    offsets = [0, *accumulate(lengths)]
-    begin = position * _FLAT_ALIGNMENT * -(-offsets[-1] // (_FLAT_ALIGNMENT * ranks_per_node))
-    return [max(begin - offset, 0) for offset in offsets[:-1]]

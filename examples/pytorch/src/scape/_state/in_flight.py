@@ -14,6 +14,7 @@ import torch
 
 from .._engine.parameter_set import Held
 from .._step.replica import Replica
+from .names import Match
 
 
 def delay_notes(replica: Replica) -> dict[str, Any]:
@@ -30,9 +31,7 @@ def delay_notes(replica: Replica) -> dict[str, Any]:
     return notes
 
 
-def restore_delay(
-    replica: Replica, notes: Mapping[str, Any], matches: Sequence[tuple[int, Sequence[int]]] = ()
-) -> None:
+def restore_delay(replica: Replica, notes: Mapping[str, Any], matches: Sequence[Match] = ()) -> None:
     """Restores the delayed step's metadata from `notes`, after the engines have loaded their state.
     For each parameter set, `matches` has the index of the saved set and the parameters' indices in
     that set.
@@ -42,7 +41,8 @@ def restore_delay(
         if "in_flight" in notes:
             saved_set, indices = matches[b]
             here = {j: i for i, j in enumerate(indices)}
-            lists = (sorted(here[j] for j in saved) for saved in notes["in_flight"][saved_set])
+            held = notes["in_flight"][saved_set]
+            lists = (sorted(here[j] for j in saved if j in here) for saved in held)
             parameter_set.in_flight = partial(Held, *lists)
     if (delay := replica.delay) is not None:
         delay.note_accounted_for()

@@ -12,13 +12,14 @@ import torch
 
 from .._comm.collectives import objects_of
 from .._engine.engine import Validated
+from .._model.inventory import ModelInventory
 from .._model.parameters import Parameter
 from .._model.storage import expect_present
 from .._step.audit import listed
 from .._step.replica import Replica
-from .adamw import gather_entry
-from .format import Parts, rank_of, read_notes, record_key
-from .geometry import flat_starts, layout_of
+from . import migrations
+from .format import Notes, Parts, rank_of, record_key
+from .geometry import layout_of
 from .in_flight import restore_delay
 from .local import LocalState, OverwriteWarning
 from .names import ADVICE, match_sets
@@ -42,31 +43,32 @@ class SavedState:
     # The (taken, skipped) step counts to resume from. Set only for the state of a failed step.
     _reached: tuple[int, int] | None = None
 
-    def __init__(self, parts: Parts, replica: Replica) -> None:
+    def __init__(self, parts: Parts, inventory: ModelInventory, replica: Replica) -> None:
         for key in filter(lambda key: torch.is_tensor(parts[key]), parts):
             expect_present(parts[key], f"the state's entry '{key}'", ValueError)
         self._parts, self._replica, self._sets = {**parts}, replica, replica.parameter_sets
-        self._ranks = int(parts["ranks"])
+        self._inventory, self._ranks = inventory, int(parts["ranks"])
         self._same = self._ranks == replica.replicas.size
         self._keys = self._find_keys()
         self._index = self._reference_rank()
         own, sets = self._keys[self._index], range(len(self._sets))
 
-        self._notes = read_notes(parts.get(f"{own}-notes"))
-        self._ranks_per_node = int(self._notes.get("ranks_per_node", 1))
+        self._notes = self._notes_of(self._index)
+        self._ranks_per_node = int(self._notes["ranks_per_node"])
         self._read_local(self._keys.get(replica.replicas.rank, "") if self._same else own)
         self._check_notes()
         self._deferred = unpack_deferred(parts.get(f"{own}{DEFERRED}"))
         self.groups: list[dict[str, Any]] | None = self._notes.get("groups")
+        saved_sets = range(len(self._notes["buckets"]))
         # Read this rank's records into memory, since the engines may load them without conversion.
-        for key in (record_key(own, b) for b in sets if self._same):
+        for key in (record_key(own, b) for b in saved_sets if self._same):
             self._parts[key] = in_memory(parts[key])
         self._records: dict[tuple[int, int], Record] = {}  # by saved rank and saved set
-        saved = [self._open(self._index, b) for b in sets]
-        self._matches = match_sets([record.layout.names for record in saved], self._sets)
-        self.step: int = sum(self._reached) if self._reached else saved[0].calls
+        names = [*map(self._names_in, saved_sets)]
+        self._matches = match_sets(names, [each.parameters for each in self._sets])
+        self.step: int = sum(self._reached) if self._reached else self._open(self._index, 0).calls
         self._fitting = [*map(self._fits, sets)]
-        self._summaries = [*map(self._summarize, sets)]
+        self._summaries = [self._summarize(match.parameter_set) for match in self._matches]
         self._read: list[Validated] = []
 
     def read(self) -> None:
@@ -82,17 +84,21 @@ class SavedState:
         reshardings = {}
         for b, (each, match) in enumerate(zip(self._sets, self._matches)):
             if not all(fitting[b] for _, _, fitting in every):
-                sources = self._summaries[b], partial(self._record, b), replicas
-                reshardings[b] = Resharding(each, match.indices, *sources)
+                sources = self._summaries[b], partial(self._record, match.parameter_set), replicas
+                by_name = not self._only_drops(b)
+                reshardings[b] = Resharding(each, match.indices, *sources, by_name)
         converted = {
             b: resharding.read(self._sets[b].engine, self._index, exchange, self._reached)
             for b, resharding in reshardings.items()
         }
         for b, each in enumerate(self._sets):
             self._read.append(converted.get(b) or each.engine.read_own(self._own_bytes(b)))
-        for b, summaries in enumerate(self._summaries):
+        for match, summaries in zip(self._matches, self._summaries):
             for rank in summaries:
-                self._record(b, rank).core.verify()
+                self._record(match.parameter_set, rank).core.verify()
+        self._restore_migrated = migrations.read_local_moments(
+            self._notes, self._verified_records, self._replica
+        )
 
     def restore(self) -> OverwriteWarning | None:
         """Collective. Writes the state that read() has validated into the optimizer."""
@@ -100,14 +106,11 @@ class SavedState:
             restore()
             engine = parameter_set.engine
             engine.has_moved = step > 0
-            if self._notes:
-                notes = self._notes["buckets"][match.parameter_set]
-                engine.steps.copy_(torch.tensor([notes["steps"][j] for j in match.indices]))
-                withheld = set(notes["withheld"] if engine.weight_residual_kept else ())
-                parameter_set.withheld = {i for i, j in enumerate(match.indices) if j in withheld}
-            else:
-                engine.steps.fill_(step - engine.core.report(engine.stream())["skipped_steps"])
-                parameter_set.withheld = set()
+            notes = self._notes["buckets"][match.parameter_set]
+            steps = [0 if j is None else notes["steps"][j] for j in match.indices]
+            engine.steps.copy_(torch.tensor(steps))
+            withheld = set(notes["withheld"] if engine.weight_residual_kept else ())
+            parameter_set.withheld = {i for i, j in enumerate(match.indices) if j in withheld}
         self._restore_turns()
         self._replica.calls = self.step
         self._replica.repeats = int(self._notes.get("repeats", 0))
@@ -142,7 +145,7 @@ class SavedState:
             raise ValueError(
                 f"the state has the parts of ranks {saved}, which are not all replicas of this "
                 "rank's part of the model; split the model as it was saved and load with "
-                "torch.distributed.checkpoint. A state of release 0.3 needs the same ranks"
+                "torch.distributed.checkpoint, or start the same ranks"
             )
         if self._ranks != len(saved):
             raise ValueError(
@@ -157,15 +160,38 @@ class SavedState:
         """Returns the saved rank from which this rank takes the metadata and tensor names."""
         return int(self._replica.replicas.rank) % self._ranks
 
-    def _summarize(self, b: int) -> dict[int, Summary]:
+    def _notes_of(self, rank: int) -> Notes:
+        key = self._keys[rank]
+        return migrations.upgraded_notes(self._parts, key, rank, self._inventory, self._replica)
+
+    def _names_in(self, saved_set: int) -> dict[int, str]:
+        """Returns the names of a saved set's tensors by index, without the unused ones."""
+        unused = self._notes["buckets"][saved_set].get("unused", ())
+        names = self._open(self._index, saved_set).layout.names
+        return {j: name for j, name in enumerate(names) if j not in unused}
+
+    def _only_drops(self, b: int) -> bool:
+        """Whether set `b` is its saved set without some unused tensors, in the same order."""
+        saved_set, indices = self._matches[b]
+        has_unused = bool(self._notes["buckets"][saved_set].get("unused"))
+        return has_unused and indices == [*self._names_in(saved_set)]
+
+    def _verified_records(self, saved_set: int) -> list[Record]:
+        """Returns the records of a saved set that this rank verifies."""
+        records = [self._record(saved_set, rank) for rank in self._share()]
+        for record in records:
+            record.core.verify()
+        return records
+
+    def _summarize(self, saved_set: int) -> dict[int, Summary]:
         failed, per_node = self._reached is not None, self._ranks_per_node
         present = sorted(self._keys) if failed else range(self._ranks)
         # The lowest saved rank at each position within a node.
         first = {rank % per_node: rank for rank in reversed(present)}
         if missing := set(range(per_node)) - first.keys():
             raise ValueError(f"the state has no part of any node's rank {min(missing)}")
-        ranks = (rank for rank in self._share() if rank in present)
-        return {r: Summary.of(self._record(b, r), r in first.values(), failed) for r in ranks}
+        records = {r: self._record(saved_set, r) for r in self._share() if r in present}
+        return {r: Summary.of(each, r in first.values(), failed) for r, each in records.items()}
 
     def _share(self) -> list[int]:
         """Returns the saved ranks whose records this rank verifies. Each record is assigned to
@@ -197,23 +223,18 @@ class SavedState:
             self._records[rank, saved_set] = record
         return self._records[rank, saved_set]
 
-    def _record(self, b: int, rank: int) -> Record:
-        """Returns a saved rank's record for parameter set `b`, with `layout.starts` filled in."""
-        saved_set, indices = self._matches[b]
+    def _record(self, saved_set: int, rank: int) -> Record:
+        """Returns a saved rank's record of a saved set, with `layout.starts` filled in."""
         record = self._open(rank, saved_set)
         if not record.layout.starts:
-            notes = read_notes(self._parts.get(f"{self._keys[rank]}-notes"))
-            starts = notes["buckets"][saved_set].get("starts") if notes else None
-            if starts is None:
-                lengths = sorted(zip(indices, (p.length for p in self._sets[b].parameters)))
-                place = rank % self._ranks_per_node, self._ranks_per_node
-                starts = flat_starts([length for _, length in lengths], *place)
+            starts = self._notes_of(rank)["buckets"][saved_set]["starts"]
             record.layout = replace(record.layout, starts=starts)
         return record
 
     def _fits(self, b: int) -> bool:
         """Whether the engine of set `b` can load this rank's saved record without resharding."""
-        saved, layout = self._record(b, self._index), layout_of(self._sets[b])
+        saved = self._record(self._matches[b].parameter_set, self._index)
+        layout = layout_of(self._sets[b])
         if not self._same or self._ranks_per_node != self._replica.ranks_per_node:
             return False
         if self._reached or saved.core.has_mean() or not saved.layout.covers_alike(layout):
@@ -237,9 +258,9 @@ class SavedState:
             )
 
     def _restore_turns(self) -> None:
-        for b, (each, (saved_set, indices)) in enumerate(zip(self._sets, self._matches)):
-            notes = self._notes["buckets"][saved_set] if self._notes else {}
-            layout = self._record(b, self._index).layout
+        for each, (saved_set, indices) in zip(self._sets, self._matches):
+            notes = self._notes["buckets"][saved_set]
+            layout = self._record(saved_set, self._index).layout
             deferred = self._deferred.get(saved_set, {})
             each.turns = restored_turns(each, indices, layout, notes, deferred)
 
@@ -253,20 +274,11 @@ class SavedState:
                 "they come from torch.distributed.checkpoint"
             )
         moments_are_saved = self._local is not None and bool(self._local.state)
-        own = {p.name: p for p in replica.local.parameters if not moments_are_saved}
-        for p in own.values():
+        restarted = [] if moments_are_saved else replica.local.parameters
+        for p in restarted:
             replica.local.load(p, {})
-        # Earlier releases synced rank-local parameters, so recover their moments from the shards.
-        for parameter_set in self._sets:
-            for i, p in enumerate(parameter_set.parameters):
-                if p.placeholder and p.name in own:
-                    step = int(parameter_set.engine.steps[i])
-                    replica.local.load(
-                        own[p.name], gather_entry(parameter_set, i, step, replica.replicas)
-                    )
-                if p.placeholder and "placeholders" not in self._notes:
-                    parameter_set.forget(i)
-        self._check_restarted([*own.values()])
+        self._restore_migrated()
+        self._check_restarted(restarted)
         return warning
 
     def _check_restarted(self, parameters: list[Parameter]) -> None:
@@ -274,7 +286,7 @@ class SavedState:
         self._replica.audit.check_rank_local(parameters)
 
     def _check_notes(self) -> None:
-        saved = self._notes.get("buckets", [{"sharding": {}}])
+        saved = self._notes["buckets"]
         there = {name: text for notes in saved for name, text in notes["sharding"].items()}
         here = {p.name: p.describe() for each in self._sets for p in each.parameters}
         for p in self._replica.local.parameters:
@@ -287,8 +299,9 @@ class SavedState:
                 f"parameter '{first}' was saved with {there[first]} and has {here[first]}{also}"
                 f"{ADVICE}"
             )
-        if len(saved) != len(self._sets):
+        count = sum(len(notes["steps"]) > len(notes.get("unused", ())) for notes in saved) or 1
+        if count != len(self._sets):
             raise ValueError(
-                f"the saved parameters had {len(saved)} combinations of dtype and sharding, and "
+                f"the saved parameters had {count} combinations of dtype and sharding, and "
                 f"these have {len(self._sets)}{ADVICE}"
             )

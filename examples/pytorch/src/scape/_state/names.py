@@ -5,10 +5,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from .._engine.parameter_set import ParameterSet
 from .._model.parameters import Parameter
 from .._step.audit import listed
 
@@ -17,15 +16,16 @@ _STRIDES = re.compile(r", strides \(([\d, ]+)\)$")
 
 
 class Match(NamedTuple):
-    """The saved parameter set that matches a current one, and each parameter's index in it."""
+    """The saved parameter set that matches a current one, and each parameter's index in it. The
+    index is None for a stand-in that the state lacks."""
 
     parameter_set: int
-    indices: list[int]
+    indices: list[int | None]
 
 
-def _keys(names: Sequence[str]) -> list[tuple[str, int]]:
+def _keys(names: Iterable[str]) -> list[tuple[str, int]]:
     """Returns a unique key for each name: the name without strides, and its occurrence number. The
-    number is needed because a placeholder repeats an earlier name.
+    number is needed because several parameters may have one name.
     """
     seen: Counter[str] = Counter()
     keys = []
@@ -36,15 +36,15 @@ def _keys(names: Sequence[str]) -> list[tuple[str, int]]:
 
 
 def match_sets(
-    saved: Sequence[Sequence[str]], parameter_sets: Sequence[ParameterSet]
+    saved: Sequence[Mapping[int, str]], parameter_sets: Sequence[Sequence[Parameter]]
 ) -> list[Match]:
-    """Finds the saved set for each parameter set. `saved` lists the tensor names of each saved set.
-    Raises ValueError if the names belong to another model.
+    """Finds the saved set for each parameter set. `saved` has each saved set's tensor names, by
+    index. Raises ValueError if the names belong to another model.
     """
-    theirs = [_keys(names) for names in saved]
-    ours = [
-        _keys([p.saved_name for p in parameter_set.parameters]) for parameter_set in parameter_sets
-    ]
+    if not any(saved) and parameter_sets[0][0].is_stand_in:
+        return [Match(0, [None])]
+    theirs = [_keys(names.values()) for names in saved]
+    ours = [_keys(p.saved_name for p in parameters) for parameters in parameter_sets]
     there, here = (Counter(name for keys in side for name, _ in keys) for side in (theirs, ours))
     differences = [
         f"only {side} has {listed(names)}"
@@ -55,7 +55,7 @@ def match_sets(
         hint = "" if there & here else "; names come from model=, so pass it as the saved run did"
         raise ValueError(f"the state is of other parameters: {', and '.join(differences)}{hint}")
 
-    unmatched = {b: {key: i for i, key in enumerate(keys)} for b, keys in enumerate(theirs)}
+    unmatched = {b: dict(zip(keys, saved[b])) for b, keys in enumerate(theirs)}
     matches = []
     for keys in ours:
         b = next((b for b, index in unmatched.items() if index.keys() == set(keys)), None)
@@ -70,7 +70,7 @@ def match_sets(
 
 
 def expect_unique_names(parameters: Sequence[Parameter]) -> None:
-    counts = Counter(p.name for p in parameters if not p.placeholder)
+    counts = Counter(p.name for p in parameters)
     if repeated := [name for name, count in counts.items() if count > 1]:
         raise ValueError(
             f"several parameters are named {listed(repeated)}, so the state cannot be converted "

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+import torch
 
 from .. import _core
 from .geometry import Layout
@@ -60,6 +61,12 @@ class Record:
         self.calls: int = header["steps"] + header["skipped"]
         names, lengths, boundaries = (header[k] for k in ("names", "lengths", "boundaries"))
         self.layout = Layout(names, [], lengths, boundaries, header["ranks"])
+
+    def floats(self, section: str, begin: int, end: int) -> torch.Tensor:
+        """Reads the elements [begin, end) of a float32 section. Those that it lacks are omitted."""
+        offset, size = self.header["sections"].get(section, (0, 0))
+        data = self._read(offset + min(4 * begin, size), offset + min(4 * end, size))
+        return torch.from_numpy(data.copy().view(np.float32))
 
     def masks_checksum(self) -> int:
         offset, size = self.header["sections"].get("masks", (0, 0))

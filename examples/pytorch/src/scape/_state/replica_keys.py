@@ -30,12 +30,8 @@ class ReplicaKey(NamedTuple):
 
 
 def this_replica(replica: Replica) -> ReplicaKey:
-    parameters = (
-        p
-        for parameter_set in replica.parameter_sets
-        for p in parameter_set.parameters
-        if not p.placeholder
-    )
+    sets = replica.parameter_sets
+    parameters = (p for each in sets for p in each.parameters if not p.is_stand_in)
     text = repr((sorted((p.name, p.describe()) for p in parameters), replica.parts.position()))
     part = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
     replicas = replica.replicas

@@ -47,7 +47,7 @@ def unpack_deferred(entry: Entry | None) -> dict[int, Updates]:
 
 def restored_turns(
     parameter_set: ParameterSet,
-    indices: Sequence[int],
+    indices: Sequence[int | None],
     saved: Layout,
     notes: Mapping[str, Any],
     deferred: Updates,
@@ -65,5 +65,6 @@ def restored_turns(
     def part(layout: Layout, i: int) -> tuple[str, int, int]:
         return layout.names[i], layout.starts[i], layout.lengths[i]
 
-    alike = [j if part(saved, j) == part(here, i) else None for i, j in enumerate(indices)]
+    pairs = enumerate(indices)
+    alike = [j if j is not None and part(saved, j) == part(here, i) else None for i, j in pairs]
     return turns.select(alike)

@@ -101,7 +101,6 @@ class Replica:
         queue: gives the engines their gradients, if they have buckets.
         comm: the first parameter set's communicator, which also carries the StepAgreement.
         checks_waits: whether the host sees a failed collective before anything uses its result.
-        placeholders: whether the layout is that of a loaded state with placeholders.
         calls: the steps taken or skipped, as the engines count them.
         repeats: how many of those the script has yet to run again; see repeat.py.
         shares: how the batch of the step that has begun, or else of the next one, is divided.
@@ -121,10 +120,9 @@ class Replica:
         options: Options,
         groups: OwnGroups,
         ranks_per_node: int,
-        placeholders: bool = False,
     ) -> None:
         self.replicas, self.parts, self.audit, self.groups = replicas, parts, audit, groups
-        self.local, self.ranks_per_node, self.placeholders = local, ranks_per_node, placeholders
+        self.local, self.ranks_per_node = local, ranks_per_node
         self.status, self.calls, self.saved = Status.RUNNING, 0, SaveCache()
         self.repeats = 0
         self._failure = "scape: the optimizer was interrupted; call regroup() with a new group"

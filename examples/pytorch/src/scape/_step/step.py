@@ -197,7 +197,7 @@ class _Step:
         self._number, times = replica.pace.begin_step(replica.replicas.rank, replica.replicas.size)
         running = [self.flush or group.lr > 0 for group in self._settings]
         moves = [
-            p.placeholder or ((has or (p.listed and p.tensor.requires_grad)) and running[p.group])
+            p.is_stand_in or ((has or (p.listed and p.tensor.requires_grad)) and running[p.group])
             for p, has in zip((p for each in self._sets for p in each.parameters), self._used)
         ]
         device, request = replica.comm.memory.device, replica.change_request()

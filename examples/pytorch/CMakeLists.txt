@@ -37,7 +37,7 @@ option(CMAKE_UNITY_BUILD "Compile the templates that the sources share only once
 nanobind_add_module(_core STABLE_ABI NB_STATIC cpp/module.cpp cpp/reshard.cpp)
 target_compile_features(_core PRIVATE cxx_std_20)
 target_include_directories(_core PRIVATE include)
-target_compile_definitions(_core PRIVATE SCAPE_NO_DEPRECATED SCAPE_CUDA=$<BOOL:${SCAPE_CUDA}>)
+target_compile_definitions(_core PRIVATE SCAPE_CUDA=$<BOOL:${SCAPE_CUDA}>)
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
   # The loop optimizations of -O3 without its inlining, which mostly copies cold code.
   target_compile_options(_core PRIVATE -O2 -fvect-cost-model=dynamic -fpeel-loops -funswitch-loops)
@@ -55,7 +55,6 @@ if(SCAPE_CUDA)
   # An archive is linked last, so an inline function that both have comes from _core's objects.
   add_library(scape_cuda STATIC cpp/cuda_unity.cu)
   target_include_directories(scape_cuda PRIVATE include)
-  target_compile_definitions(scape_cuda PRIVATE SCAPE_NO_DEPRECATED)
   target_compile_options(scape_cuda PRIVATE -std=c++20 --threads=0 -Xfatbin=-compress-all)
   set_target_properties(scape_cuda PROPERTIES POSITION_INDEPENDENT_CODE ON CUDA_VISIBILITY_PRESET hidden)
   string(TOUPPER "${CMAKE_CUDA_RUNTIME_LIBRARY}" runtime)

@@ -138,7 +138,7 @@ class Ranks:
             if machine.on_gpu():  # the others may still be reading this GPU's memory
                 time.sleep(2 * GRACE_SECONDS)
             return  # the others have to notice by themselves
-        dist.barrier()  # torch 2.4 may wait forever where a message is still on its way
+        dist.barrier()  # No rank may close its connections while a message is on its way.
         dist.destroy_process_group()
 
 

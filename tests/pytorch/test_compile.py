@@ -35,7 +35,6 @@ class Net(nn.Module):
 
     def forward(self, x):
         for layer in self.layers:
-            # With layer(x).tanh(), torch 2.4 cuts each graph one layer later, also under DDP.
             x = torch.tanh(layer(x))
         return x
 
@@ -337,5 +336,4 @@ def distributed_tensors():
 
 @pytest.mark.slow
 def test_a_model_of_dtensors_is_left_alone(ranks):
-    pytest.importorskip("torch.distributed.tensor._api", reason="DTensor is private in this torch")
     ranks(1, distributed_tensors)

@@ -242,6 +242,5 @@ def sharded():
 
 
 @same_on_gpus
-@pytest.mark.skipif(not hasattr(fsdp, "fully_shard"), reason="needs torch 2.6")
 def test_with_fsdp2(ranks):
     ranks(4, sharded)

@@ -386,7 +386,6 @@ def fsdp2():
         optimizer.step()
 
 
-@pytest.mark.skipif(torch.__version__ < "2.6", reason="fully_shard is public from torch 2.6")
 def test_fsdp2(ranks):
     ranks(2, fsdp2)
 

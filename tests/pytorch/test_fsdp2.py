@@ -15,15 +15,11 @@ from collective_log import logged
 from small_model import Model, loss
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Shard, distribute_tensor
 
 import scape
 from scape._model.parameters import Parameter
-
-try:
-    from torch.distributed.fsdp import fully_shard
-    from torch.distributed.tensor import Shard, distribute_tensor
-except ImportError:
-    pytest.skip("needs torch 2.6", allow_module_level=True)
 
 
 def against_hybrid_sharding() -> float:

@@ -221,6 +221,5 @@ def sharded_spike():
 
 
 @on_host
-@pytest.mark.skipif(not hasattr(fsdp, "fully_shard"), reason="needs torch 2.6")
 def test_with_fsdp2(ranks):
     ranks(4, sharded_spike)

@@ -169,7 +169,6 @@ def with_fsdp2():
         uneven(edit, is_sharded=True)
 
 
-@pytest.mark.skipif(not hasattr(fsdp, "fully_shard"), reason="needs torch 2.6")
 @pytest.mark.parametrize("case", [with_fsdp2, with_nodes])
 def test_on_four_ranks(ranks, case):
     ranks(4, case)

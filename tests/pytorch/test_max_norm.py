@@ -86,6 +86,5 @@ def sharded():
 
 
 @pytest.mark.gloo_only("FSDP2 hides the edit from the optimizer")
-@pytest.mark.skipif(not hasattr(fsdp, "fully_shard"), reason="needs torch 2.6")
 def test_with_fsdp2(ranks):
     ranks(4, sharded)

@@ -240,7 +240,6 @@ def with_fsdp2():
         optimizer.micro_batches(7)
 
 
-@pytest.mark.skipif(not hasattr(dist.fsdp, "fully_shard"), reason="needs torch 2.6")
 def test_the_ranks_of_an_fsdp2_group_get_equally_many(ranks):
     ranks(4, with_fsdp2)
 

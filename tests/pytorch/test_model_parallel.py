@@ -27,13 +27,9 @@ from torch.distributed.checkpoint.state_dict import (
     set_optimizer_state_dict,
 )
 from torch.distributed.device_mesh import init_device_mesh
-
-try:
-    from torch.distributed.fsdp import fully_shard
-    from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
-    from torch.distributed.tensor import Replicate, Shard, parallel
-except ImportError:
-    pytest.skip("needs torch 2.6", allow_module_level=True)
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+from torch.distributed.tensor import Replicate, Shard, parallel
 
 CLIP = 0.05
 

@@ -221,7 +221,7 @@ def matrices_switch_the_default_damping_on(_):
     model.requires_grad_()
     train(model, optimizer, 2)
     assert optimizer._replica.parameter_sets[0].engine.damping == 8
-    assert optimizer.report()["density"] < 0.2 and gap(model[0].weight, mlp()[0].weight) > 0
+    assert 0.8 < optimizer.report()["density"] < 1 and gap(model[0].weight, mlp()[0].weight) > 0
 
 
 def within_a_step(_):
@@ -328,7 +328,6 @@ def sharded():
 
 
 @on_host
-@pytest.mark.skipif(not hasattr(fsdp, "fully_shard"), reason="needs torch 2.6")
 def test_with_fsdp2(ranks):
     ranks(4, sharded)
 

@@ -320,8 +320,7 @@ def with_fsdp2():
 
 def on_four_ranks():
     is_ddp_with_accumulation(ranks_per_node=2)
-    if torch.__version__ >= "2.6":
-        with_fsdp2()
+    with_fsdp2()
 
 
 def test_with_nodes_and_with_fsdp2(ranks):

@@ -27,7 +27,7 @@ def bad_arguments():
         ({"residual_dtype": "bfloat16", "lag": 0}, "bfloat16' needs .* lag must be 1"),
         ({"residual_dtype": torch.float16}, "residual_dtype is 'float16'"),
         ({"overlap_backward": "no"}, "overlap_backward is 'no'"),
-        ({"buckets": 4}, "buckets needs overlap_backward"),
+        ({"buckets": 4, "lag": 0}, "buckets needs the mask before the gradients"),
         ({**OVERLAP, "buckets": 0}, "buckets is 0"),
         ({**OVERLAP, "buckets": 2.5}, "buckets is 2.5"),
         ({**OVERLAP, "buckets": 1 + dist.get_rank()}, "buckets is 2, which differs"),
@@ -52,9 +52,8 @@ def between_backward_and_step():
             (optimizer.adamw_state_dict, "between a backward pass and step"),
             (optimizer.consolidate_state_dict, "between a backward pass and step"),
             (lambda: optimizer.load_state_dict(saved), "between a backward pass and step"),
+            (lambda: nn.utils.clip_grad_norm_(model.parameters(), 1), "sees none"),
         ]
-        if torch.__version__ >= "2.6":
-            refused.append((lambda: nn.utils.clip_grad_norm_(model.parameters(), 1), "sees none"))
         for call, message in refused:
             with pytest.raises(RuntimeError, match=message):
                 call()

@@ -404,7 +404,6 @@ def with_compiled_autograd():
 
 
 @pytest.mark.gloo_only("the hooks are the same on GPUs, and compiling takes long")
-@pytest.mark.skipif(torch.__version__ < "2.6", reason="needs compiled autograd")
 def test_compiled_autograd(ranks):
     ranks(2, with_compiled_autograd)
 

@@ -147,6 +147,5 @@ def twins():
 
 
 @on_host
-@pytest.mark.skipif(torch.__version__ < "2.6", reason="needs torch 2.6")
 def test_a_frozen_parameter_may_have_the_name_of_a_trained_one(ranks):
     ranks(2, twins)

@@ -34,7 +34,7 @@ def tcp_store():
     listener = socket.create_server((HOST, 0))
     port = listener.getsockname()[1]
     how = {"is_master": True, "wait_for_workers": False, "master_listen_fd": listener.detach()}
-    server = dist.TCPStore(HOST, port, use_libuv=torch.__version__ >= "2.7", **how)
+    server = dist.TCPStore(HOST, port, **how)
     return server, dist.TCPStore(HOST, collectives.objects_of(None, port)[0])
 
 
@@ -238,6 +238,6 @@ def requests_of_a_group(is_lazy):
 
 
 @pytest.mark.gloo_only
-@pytest.mark.parametrize("is_lazy", [True, False], ids=["lazy", "older torch"])
+@pytest.mark.parametrize("is_lazy", [True, False], ids=["lazy", "without lazy_init"])
 def test_a_new_group_makes_no_request_per_peer(ranks, is_lazy):
     ranks(4, requests_of_a_group, is_lazy)

@@ -215,7 +215,6 @@ def equal_names():
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch.__version__ < "2.6", reason="needs named parameters")
 def test_equal_names_are_not_guessed_apart(ranks):
     ranks(2, equal_names)
 
@@ -266,6 +265,5 @@ def among_replicas(folder):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch.__version__ < "2.6", reason="needs fully_shard")
 def test_the_replicas_of_an_fsdp2_model_exchange_their_parts(ranks, tmp_path):
     ranks(4, among_replicas, tmp_path)

@@ -191,7 +191,7 @@ def format_of_0_2(folder):
     old = {"state": {"ranks": 2, rank: state["state"][0]["scape"][rank]}, "param_groups": groups}
     dcp.save({"model": saved["model"], "optimizer": old}, checkpoint_id=folder)
     resumed = make()
-    dcp.load(dict(resumed), checkpoint_id=folder)  # torch 2.4 replaces the values
+    dcp.load(resumed, checkpoint_id=folder)
     for run in saved, resumed:
         train(*run.values(), range(6, 10))
     assert gap(saved["model"], resumed["model"]) == 0

@@ -10,7 +10,7 @@
 #include <string_view>
 
 #include <scape/config.hpp>
-#include <scape/optim/rule.hpp>
+#include <scape/update_rule.hpp>
 #include <scape/wire.hpp>
 
 namespace scape::pytorch {
@@ -71,11 +71,10 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float finite_or(float x, float other) noex
 //! Only corrupt memory causes those, but the weight update would spread them to all ranks.
 template <class R>
 struct pausable {
-  using rule = detail::rule_of<R>;
-  static constexpr std::string_view name = rule::name;
-  static constexpr bool keeps_second_moment = rule::keeps_second_moment;
-  static constexpr bool scores_before_send = rule::scores_before_send;
-  static constexpr bool bounds_staleness = rule::bounds_staleness;
+  static constexpr std::string_view name = R::name;
+  static constexpr bool keeps_second_moment = R::keeps_second_moment;
+  static constexpr bool scores_before_send = R::scores_before_send;
+  static constexpr bool bounds_staleness = R::bounds_staleness;
 
   SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static void update(rule_scalars const& c,
                                                            group_arguments const& group, float u,
@@ -86,7 +85,7 @@ struct pausable {
     if constexpr (keeps_second_moment) v = finite_or(v, detail::bit_cast<float>(0x8000'0000U));
     auto const old_m = m, old_w = w;
     [[maybe_unused]] auto const old_v = keeps_second_moment ? v : 0.0F;
-    rule::update(c, group, u, tau, m, v, w);
+    R::update(c, group, u, tau, m, v, w);
     m = select(tau == 0, old_m + u, m);
     if constexpr (keeps_second_moment) {
       auto const g = u * c.inverse_one_minus_beta1, least = (1 - c.beta2) * g * g;
@@ -96,7 +95,7 @@ struct pausable {
   }
   SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static float score(rule_scalars const& c, float m, float e,
                                                            float age) noexcept {
-    return rule::score(c, m, e, age);
+    return R::score(c, m, e, age);
   }
 };
 

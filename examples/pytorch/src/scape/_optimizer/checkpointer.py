@@ -15,6 +15,7 @@ from .._comm.consistency import expect_agreement
 from .._model.groups import settings_of
 from .._model.options import Options
 from .._model.parameters import named_entries
+from .._model.recipe import fit_default
 from .._regroup.transfer import equalize_copies
 from .._state import migrations, rank_files, saved_settings
 from .._state.adamw import AdamWState, is_adamw_state
@@ -124,7 +125,7 @@ class Checkpointer:
         chosen = self._trained_in(states)
         differs = chosen != tensors_with_state(training)
         expect_agreement([group], {"whether the state trains other parameters": differs})
-        options, changes = self._options_for(states)
+        options, changes = self._options_for(states, chosen)
         with training_only(training, chosen, options) if differs or changes else nullcontext():
             self._restore(*self._validate(states if is_list else states[0], inherited))
         if not (differs or changes):
@@ -132,12 +133,13 @@ class Checkpointer:
         if changes:
             training.announce(f"the run continues with the settings of its checkpoint: {changes}")
 
-    def _options_for(self, states: list[Any]) -> tuple[Options, str]:
+    def _options_for(self, states: list[Any], chosen: set[torch.Tensor]) -> tuple[Options, str]:
         """Collective. Returns the options to continue with, and a list of those that change."""
         training, replica = self._training, self._replica
         options, error = training.options, None
         try:
             options = saved_settings.resumed(options, states, replica, training.run_length)
+            options = fit_default(options, training.optimizer.param_groups, chosen)
         except Exception as e:  # Catch every error, so that the other ranks learn of it.
             error = e
         changes = saved_settings.differences(training.options, options)

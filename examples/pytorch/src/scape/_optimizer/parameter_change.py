@@ -146,8 +146,7 @@ def _make_replica(training: Training, chosen: set[torch.Tensor]) -> Replica:
         training.options = recipe.without(training.options, HAS_RANK_LOCAL)
     parts, groups = _groups_for(training, inventory, parts)
     training.inventory, param_groups = inventory, training.optimizer.param_groups
-    if training.has_default_damping:
-        training.options = training.options.with_default_damping(param_groups, chosen)
+    training.options = recipe.fit_default(training.options, param_groups, chosen)
     own = LocalOptimizer(inventory.local, training.rank_local, training.options.rule, old.replicas)
     new = training.make_replica(old.replicas, parts, own, groups)
     is_alike = parts is old.parts and groups.private is old.groups.private

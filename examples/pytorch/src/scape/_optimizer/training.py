@@ -89,8 +89,6 @@ class Training:
         found_inf: the flag of a GradScaler, if the next step has to write it.
         all_scale: false if only some replicas have scape's GradScaler, which then sends nothing.
         node: identifies this rank's node across changes of ranks.
-        has_default_damping: whether neither the script nor a recipe has chosen damping or a
-            sparsity warm-up. Damping then depends on the trained parameters.
         attendance: None unless the optimizer has been in a Join on its present ranks.
         run_length: the total number of training steps, if a framework has provided it.
     """
@@ -113,7 +111,6 @@ class Training:
         # The number of consecutive steps in which dropping gradients has lost information.
         self._costly_drops = 0
         self.run_length: int | None = None
-        self.has_default_damping = False
         self._announced: set[str] = set()
         self.health, self.step_hooks, self.norm_reads = Health(), StepHooks(), NormReads()
         self.observers: list[Observer] = []
@@ -631,7 +628,7 @@ class Training:
     def announce_end_of_warm_up(self) -> None:
         """Call it after each step."""
         steps = self.options.ramp_steps
-        if self.options.recipe and self.replica.calls == steps:
+        if (self.options.recipe or self.options.choices.is_default) and self.replica.calls == steps:
             self.announce(
                 f"the sparsity warm-up has ended after {steps} steps; later steps send less, so "
                 "measure the speed from here on"

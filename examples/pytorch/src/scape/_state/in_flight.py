@@ -31,7 +31,9 @@ def delay_notes(replica: Replica) -> dict[str, Any]:
     return notes
 
 
-def restore_delay(replica: Replica, notes: Mapping[str, Any], matches: Sequence[Match] = ()) -> None:
+def restore_delay(
+    replica: Replica, notes: Mapping[str, Any], matches: Sequence[Match] = ()
+) -> None:
     """Restores the delayed step's metadata from `notes`, after the engines have loaded their state.
     For each parameter set, `matches` has the index of the saved set and the parameters' indices in
     that set.

@@ -67,6 +67,21 @@ def fit_template(optimizer: dict[str, Any], path: str, saved: Container[str]) ->
     return parts
 
 
+def inferred_settings(
+    sections: Container[str], notes: Container[str], recipe: str | None, run_length: int | None
+) -> dict[str, Any]:
+    """Infers the settings of a state of release 0.7.0 or earlier, which recorded none, as far as
+    they differ from those of `recipe`. A damped run had no sparsity warm-up by default. Under a
+    framework, which knows the `run_length`, an undamped one had a quarter of the run."""
+    settings: dict[str, Any] = {"ramp_steps": 0, "ramp_power": 1, "delay": "outcomes" in notes}
+    if "damping" in sections:
+        return settings
+    if run_length is not None:
+        return {**settings, "damping": 0, "ramp_steps": run_length // 4, "warm_up_share": 0.25}
+    # The run may have been dense, so the optimizer's own default keeps its damping.
+    return settings if recipe is None else {**settings, "damping": 0}
+
+
 def upgraded_notes(
     parts: Parts, key: str, rank: int, inventory: ModelInventory, replica: Replica
 ) -> Notes:

@@ -105,7 +105,7 @@ def _compile(
 ) -> Any:
     """Compiles `graph` in pieces if an optimizer needs that and it works, and else as a whole."""
     backend = functools.partial(backend, **options)
-    found = (*inputs, *graph.parameters())  # older versions of Dynamo keep modules in the graph
+    found = (*inputs, *graph.parameters())  # Dynamo may keep modules in the graph.
     parameters = {id(p): p for p in found if isinstance(p, torch.nn.Parameter)}.values()
     needs = {each: pieces for each in list(_all) if (pieces := each._pieces(parameters))}
     if not needs or not dynamo.has_backward(graph):

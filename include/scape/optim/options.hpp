@@ -182,7 +182,7 @@ inline constexpr int default_damping = 8;
 inline constexpr std::int64_t default_ramp_steps = fade_steps;
 
 //! Whether steps of this density leave out any trained coordinate.
-[[nodiscard]] SCAPE_COLD inline bool is_sparse(layout const& l, double density) {
+[[nodiscard]] SCAPE_NOINLINE inline bool is_sparse(layout const& l, double density) {
   return l.plan(density).total() < l.plan(1, 0).total();
 }
 inline void expect_density(caller op, sparse_optimizer_options const& o) {
@@ -192,7 +192,7 @@ inline void expect_density(caller op, sparse_optimizer_options const& o) {
 
 //! Returns the options with a value for `damping` if that is not set, and with the warm-up that
 //! goes with it. Throws argument_error if this damps a model that has no shapes.
-[[nodiscard]] SCAPE_COLD inline sparse_optimizer_options with_default_damping(
+[[nodiscard]] SCAPE_NOINLINE inline sparse_optimizer_options with_default_damping(
     caller op, layout const& model, sparse_optimizer_options o) {
   if (o.damping != -1) return o;
   o.damping = 0;

@@ -49,54 +49,29 @@ if(SCAPE_MPI)
   target_compile_definitions(scape_gpt PUBLIC SCAPE_EXAMPLES_MPI)
 endif()
 
-function(add_example name)
-  list(TRANSFORM ARGN PREPEND ${name}/)
-  add_executable(${name} ${ARGN})
-  target_link_libraries(${name} PRIVATE scape_gpt scape::core)
-  set_target_properties(${name} PROPERTIES
-    RUNTIME_OUTPUT_DIRECTORY ${CMAKE_CURRENT_BINARY_DIR}/${name})
-endfunction()
-# The flags of release 0.2a are in a compat.cpp per program, built for a short compile time. Only
-# train_gpt_compat needs deprecated parts of scape. Link these libraries last: the linker keeps the
-# first copy of an inline function, which should be the optimized one.
-if(CMAKE_CXX_FLAGS_RELEASE MATCHES "-O[23]")
-  set(compat_level -O1)
-else()
-  set(compat_level -O0)
-endif()
-function(add_compat_library name source)
-  add_library(${name}_compat STATIC ${source})
-  target_link_libraries(${name}_compat PRIVATE scape_gpt ${ARGN})
-  set_source_files_properties(${source} PROPERTIES
-    COMPILE_OPTIONS $<$<CONFIG:Release>:${compat_level}>)
-  target_link_libraries(${name} PRIVATE ${name}_compat)
-endfunction()
+# These files are not optimized, so link them last: the linker keeps the first copy of an inline
+# function, which should be the optimized one.
+add_library(train_gpt_support STATIC
+  train_gpt/migrations.cpp train_gpt/report.cpp train_gpt/settings.cpp)
+target_link_libraries(train_gpt_support PRIVATE scape_report)
+target_compile_definitions(train_gpt_support PRIVATE
+  SCAPE_EXAMPLES_CORPUS="${SCAPE_EXAMPLES_CORPUS}")
+target_compile_options(train_gpt_support PRIVATE -O0)
+set_target_properties(train_gpt_support PROPERTIES UNITY_BUILD ON)
 
-add_example(train_gpt report.cpp train_gpt.cpp)
-set_source_files_properties(train_gpt/report.cpp PROPERTIES COMPILE_OPTIONS -O0)
-add_compat_library(train_gpt train_gpt/compat.cpp)
-target_compile_definitions(train_gpt_compat PRIVATE SCAPE_NO_DEPRECATION_WARNINGS)
-if(SCAPE_CUDA AND TARGET scape::nccl)
-  add_library(train_gpt_cuda STATIC train_gpt/compat_cuda.cu)  # without Eigen's flags
-  target_link_libraries(train_gpt_cuda PRIVATE scape_report scape::nccl)
-  target_compile_definitions(train_gpt_cuda PRIVATE SCAPE_NO_DEPRECATION_WARNINGS)
-  target_link_libraries(train_gpt_compat PRIVATE train_gpt_cuda)
-  target_compile_definitions(train_gpt_compat PRIVATE SCAPE_EXAMPLES_CUDA)
-endif()
+add_executable(train_gpt train_gpt/train_gpt.cpp)
+target_link_libraries(train_gpt PRIVATE scape_gpt scape::core train_gpt_support)
+set_target_properties(train_gpt PROPERTIES
+  RUNTIME_OUTPUT_DIRECTORY ${CMAKE_CURRENT_BINARY_DIR}/train_gpt)
 
 # The README's demo: train_gpt with only the optimizer that its suite `quick` needs.
 add_executable(train_gpt_quick EXCLUDE_FROM_ALL train_gpt/train_gpt.cpp)
-file(CONFIGURE OUTPUT quick_support.cpp CONTENT
-     "#include \"train_gpt/compat.cpp\"\n#include \"train_gpt/report.cpp\"\n")
-target_sources(train_gpt_quick PRIVATE ${CMAKE_CURRENT_BINARY_DIR}/quick_support.cpp)
-set_source_files_properties(${CMAKE_CURRENT_BINARY_DIR}/quick_support.cpp PROPERTIES COMPILE_OPTIONS -O0)
-target_link_libraries(train_gpt_quick PRIVATE scape_gpt)
-target_compile_definitions(train_gpt_quick PRIVATE SCAPE_EXAMPLES_QUICK SCAPE_NO_DEPRECATION_WARNINGS)
-set_source_files_properties(train_gpt/train_gpt.cpp PROPERTIES COMPILE_DEFINITIONS SCAPE_NO_DEPRECATED)
+target_link_libraries(train_gpt_quick PRIVATE scape_gpt scape::core train_gpt_support)
+target_compile_definitions(train_gpt_quick PRIVATE SCAPE_EXAMPLES_QUICK)
 
 add_subdirectory(basis_rotation)
 
-# The studies come with the examples, as in the releases; a short test run builds them on request.
+# The studies come with the examples; a short test run builds them on request.
 if(SCAPE_BUILD_TESTS AND NOT SCAPE_TEST_ALL)
   set(on_request EXCLUDE_FROM_ALL)
 endif()

@@ -169,31 +169,5 @@ between 212.4 "$(cell bases 'SCAPE 10 %' 64 total_ms)" 212.6
 refuse '--channels' --channels 3
 refuse '--matrix-rows needs --damping' --matrix-rows 64
 refuse '--micro-batches needs' --micro-batches 2
-refuse '--damping is not in the model' --offload 50 --damping 8
-
-# Flags of c2d1980.
-predict alias --algorithm ring
-cmp -s alias/scaling.csv ring/scaling.csv || fail "--algorithm is not --route"
-predict tree --algorithm tree --parameters 1024 --density 1 --to 4 --value-bytes 2 --parameter-bytes 2
-[ "$(cell tree 'SCAPE 100 %' 4 value_bytes)" = 1536 ] || fail "--value-bytes"
-# These select that release's model. The figures are those that its program printed.
-predict unequal --parameters 1024 --density 0.5 --to 4 --value-bytes 2
-[ "$(cell unequal 'SCAPE 50 %' 4 value_bytes)" = 768 ] || fail "unequal: bytes of values"
-[ "$(cell unequal 'SCAPE 50 %' 4 weight_bytes)" = 1536 ] || fail "unequal: bytes of weights"
-predict resident --offload 0 --to 64
-between 1780.974 "$(cell resident 'SCAPE 1 %' 64 total_ms)" 1780.975
-predict offloaded --offload 50 --to 64
-between 2058.034 "$(cell offloaded 'SCAPE 1 %' 64 total_ms)" 2058.035
-predict paper --paper
-between 0.17579 "$(cell paper dense 64 efficiency)" 0.17581
-between 0.55039 "$(cell paper 'SCAPE 1 %' 64 efficiency)" 0.55041
-between 3.34823 "$(cell paper 'SCAPE 1 %' 64 speedup)" 3.34824
-refuse '--offload' --offload 1e-300
-refuse 'excludes' --paper --to 8
-refuse 'no compute and offload bandwidth' --paper --memory 1
-refuse '--flat is not in the model' --offload 50 --flat
-refuse '--buckets is not in the model' --offload 50 --buckets 4
-"$program" --help | grep -E -e '--(paper|offload|algorithm|(value|parameter)-bytes)' &&
-  fail 'old flags in --help'
 
 finish

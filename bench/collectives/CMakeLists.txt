@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# One program per communicator. ../cuda builds NCCL's, beside the other programs that need a device.
+# One program per communicator. ../primitives/cuda builds NCCL's, with the other GPU programs.
 add_library(collectives_sweep STATIC sweep.cpp)
 target_link_libraries(collectives_sweep PUBLIC scape_development scape::core
                                         PRIVATE benchmark::benchmark)

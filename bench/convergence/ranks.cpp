@@ -27,9 +27,7 @@
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
 #include <scape/optim/make_optimizer.hpp>
-#if __has_include(<scape/regroup.hpp>)
 #include <scape/regroup.hpp>
-#endif
 
 #ifdef SCAPE_BENCH_BFLOAT16
 using weight_type = scape::bfloat16;
@@ -58,10 +56,8 @@ struct ranks_config {
 
 namespace {
 
-// A template, so that it also compiles with headers that lack columns or rows.
-template <class Span = scape::parameter_span>
 scape::layout layout_of(ranks_config const& config) {
-  std::vector<Span> spans;
+  std::vector<scape::parameter_span> spans;
   std::int64_t offset = 0;
   for (int i = 0; i < config.tensors; ++i) {
     using enum scape::span_policy;
@@ -70,82 +66,37 @@ scape::layout layout_of(ranks_config const& config) {
                      .offset = offset,
                      .length = shape.length,
                      .policy = shape.columns == 0 ? always : sparse});
-    if constexpr (requires { spans.back().columns; }) spans.back().columns = shape.columns;
-    if constexpr (requires { spans.back().rows; }) {
-      spans.back().rows = shape.rows;
-      spans.back().transposed = shape.transposed;
-    }
+    spans.back().columns = shape.columns;
+    spans.back().rows = shape.rows;
+    spans.back().transposed = shape.transposed;
     offset += shape.length;
   }
   return {offset, config.ranks, std::move(spans), {.block_length = config.block_length}};
 }
 
-// A template, so that it also compiles with headers that lack ternary.
-template <class Wire = scape::wire>
-Wire wire_named(std::string const& name) {
-  for (auto const format : {Wire::float32, Wire::bfloat16, Wire::float8, Wire::float4}) {
+scape::wire wire_named(std::string const& name) {
+  using enum scape::wire;
+  for (auto const format : {float32, bfloat16, float8, float4, ternary}) {
     if (scape::wire_name(format) == name) return format;
   }
-  if constexpr (requires { Wire::ternary; }) {
-    if (name == "ternary") return Wire::ternary;
-  }
-  throw std::invalid_argument("this version of scape has no wire format " + name);
+  throw std::invalid_argument("unknown wire format " + name);
 }
 
-// A template, so that it also compiles with the headers of 0.3.
-template <class Options = scape::sparse_optimizer_options>
-Options options_of(ranks_config const& config) {
-  Options options{.density = config.density,
-                  .ramp_steps = config.ramp_steps,
-                  .beta1 = config.beta1,
-                  .beta2 = config.beta2,
-                  .max_norm = config.max_norm,
-                  .format = wire_named(config.wire),
-                  .lag = config.lag};
-  options.master_weights = !std::is_same_v<weight_type, float>;
-  if constexpr (requires { options.buckets; }) {
-    options.buckets = config.buckets;
-    options.residual_format = wire_named(config.residual);
-  } else if (config.buckets > 0) {
-    throw std::invalid_argument("this version of scape has no buckets");
-  }
-  if constexpr (requires { options.ramp_power; }) {
-    options.ramp_power = config.ramp_power;
-  } else if (config.ramp_power != 1) {
-    throw std::invalid_argument("this version of scape has no ramp_power");
-  }
-  if constexpr (requires { options.delay; }) {
-    options.delay = config.delay;
-    options.delay_start = config.delay_start;
-  } else if (config.delay != 0) {
-    throw std::invalid_argument("this version of scape has no delay");
-  }
-  if constexpr (requires { options.damping; }) {
-    options.damping = config.damping;
-  } else if (config.damping != 0) {
-    throw std::invalid_argument("this version of scape has no damping");
-  }
-  return options;
-}
-
-template <class Arguments = scape::step_arguments>
-Arguments arguments_of(float lr, float weight_decay, bool flush) {
-  Arguments arguments{.lr = lr, .weight_decay = weight_decay};
-  if constexpr (requires { arguments.flush; }) {
-    arguments.flush = flush;
-  } else if (flush) {
-    throw std::invalid_argument("this version of scape has no flush");
-  }
-  return arguments;
-}
-
-template <class Arguments>
-void set_shares(Arguments& arguments, std::span<double const> shares) {
-  if constexpr (requires { arguments.shares; }) {
-    arguments.shares = shares;
-  } else if (!shares.empty()) {
-    throw std::invalid_argument("this version of scape has no shares");
-  }
+scape::sparse_optimizer_options options_of(ranks_config const& config) {
+  return {.density = config.density,
+          .ramp_steps = config.ramp_steps,
+          .beta1 = config.beta1,
+          .beta2 = config.beta2,
+          .max_norm = config.max_norm,
+          .format = wire_named(config.wire),
+          .lag = config.lag,
+          .master_weights = !std::is_same_v<weight_type, float>,
+          .buckets = config.buckets,
+          .residual_format = wire_named(config.residual),
+          .ramp_power = config.ramp_power,
+          .delay = config.delay,
+          .delay_start = config.delay_start,
+          .damping = config.damping};
 }
 
 template <class F>
@@ -196,7 +147,6 @@ class rank_team {
   explicit rank_team(ranks_config const& config)
       : layout_(layout_of(config)),
         options_(options_of(config)),
-        in_buckets_(config.buckets > 0),
         micro_batches_(config.micro_batches),
         kill_every_(config.kill_every),
         weights_(config.weights),
@@ -224,7 +174,7 @@ class rank_team {
     std::unique_lock lock(mutex_);
     arguments_ = arguments;
     arguments_.gradient_divisor = static_cast<float>(micro_batches_);
-    set_shares(arguments_, shares_);
+    arguments_.shares = shares_;
     last_ = last;
     received_ = 0;
     if (loses_rank(steps_)) job_ = std::make_shared<scape::thread_group>(layout_.shards(), patient);
@@ -287,9 +237,9 @@ class rank_team {
     if (loses_rank(steps_)) own = replace_rank(std::move(own), steps_, counter);
     auto const rank = own->comm.rank();
     auto& optimizer = own->optimizer;
-    if (last_) counter.add(deliver(optimizer, rank));  // a flush would skip this report
+    if (last_) counter.add(optimizer.deliver(weights_of(rank)));  // a flush would skip this report
     counter.add(step_rank(optimizer, rank));
-    if (last_) counter.add(deliver(optimizer, rank));
+    if (last_) counter.add(optimizer.deliver(weights_of(rank)));
     if (loses_rank(steps_ + 1)) optimizer.synchronize();  // or timing would decide which step fails
   }
 
@@ -327,29 +277,16 @@ class rank_team {
       }
     }
     auto next = std::make_unique<Member>(job_, rank, layout_, options_);
-#if __has_include(<scape/regroup.hpp>)
     auto const result = scape::regroup({}, next->comm, &next->optimizer,
                                        last ? &last->optimizer : nullptr, weights);
     if (result.step != step || result.lost != std::vector{victim})
       throw std::logic_error("regroup did not find the step and the rank that were lost");
     counter.bytes += result.received_bytes;
     return next;
-#else
-    throw std::invalid_argument("this version of scape has no regroup");
-#endif
   }
 
   [[nodiscard]] std::span<weight_type> weights_of(int rank) const {
     return {weights_ + rank * layout_.size(), static_cast<std::size_t>(layout_.size())};
-  }
-
-  template <class Optimizer>
-  scape::step_report deliver(Optimizer& optimizer, int rank) {
-    if constexpr (requires { optimizer.deliver(weights_of(rank)); }) {
-      return optimizer.deliver(weights_of(rank));
-    } else {
-      return {};
-    }
   }
 
   //! With several micro-batches per rank, the shares count them.
@@ -364,20 +301,18 @@ class rank_team {
     auto const weights = weights_of(rank);
     auto const* gradient = gradients_;
     for (int earlier = 0; earlier < rank; ++earlier) gradient += n * micro_batches_of(earlier);
-    if constexpr (requires { optimizer.finish_step(optimizer.context(), weights); }) {
-      if (in_buckets_) {
-        auto const& tensors = layout_.spans();
-        optimizer.set_arguments(arguments_);
-        for (int batch = 1; batch <= micro_batches_of(rank); ++batch, gradient += n) {
-          for (auto i = tensors.size(); i-- > 0;) {
-            std::span const tensor(gradient + tensors[i].offset,
-                                   static_cast<std::size_t>(tensors[i].length));
-            optimizer.add_gradient(optimizer.context(), static_cast<std::int64_t>(i), tensor,
-                                   batch == micro_batches_of(rank));
-          }
+    if (options_.buckets > 0) {
+      auto const& tensors = layout_.spans();
+      optimizer.set_arguments(arguments_);
+      for (int batch = 1; batch <= micro_batches_of(rank); ++batch, gradient += n) {
+        for (auto i = tensors.size(); i-- > 0;) {
+          std::span const tensor(gradient + tensors[i].offset,
+                                 static_cast<std::size_t>(tensors[i].length));
+          optimizer.add_gradient(optimizer.context(), static_cast<std::int64_t>(i), tensor,
+                                 batch == micro_batches_of(rank));
         }
-        return optimizer.finish_step(optimizer.context(), weights);
       }
+      return optimizer.finish_step(optimizer.context(), weights);
     }
     return optimizer.step(weights, std::span(gradient, weights.size()), arguments_);
   }
@@ -395,7 +330,6 @@ class rank_team {
 
   scape::layout layout_;
   scape::sparse_optimizer_options options_;
-  bool in_buckets_;
   int micro_batches_, kill_every_;
   weight_type* weights_;
   float const* gradients_;
@@ -423,7 +357,8 @@ char const* scape_ranks_create(ranks_config const* config, rank_team** team) {
 
 char const* scape_ranks_step(rank_team* team, float lr, float weight_decay, bool flush, bool last,
                              std::int64_t* bytes) {
-  return error_of([&] { *bytes = team->step(arguments_of(lr, weight_decay, flush), last); });
+  return error_of(
+      [&] { *bytes = team->step({.lr = lr, .weight_decay = weight_decay, .flush = flush}, last); });
 }
 
 char const* scape_ranks_checkpoint(rank_team* team, char const* folder, bool load) {

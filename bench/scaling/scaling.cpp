@@ -17,11 +17,10 @@
 
 #include "cluster_model.hpp"
 #include "delay_model.hpp"
-#include "old_flags.hpp"
-#include "prediction.hpp"
+#include "settings.hpp"
 #include "support/chart.hpp"
-#include "support/command_line.hpp"
 #include "support/files.hpp"
+#include "support/options.hpp"
 #include "support/table.hpp"
 
 namespace {
@@ -36,7 +35,7 @@ constexpr char const* what_it_is =
     "backward and forward passes. So does scape with --buckets or --delay; otherwise it overlaps "
     "only the mask's all-gather. No communicator implements --route grid.";
 
-settings parse_settings(int argc, char const* const* argv, old_flags& old) {
+settings parse_settings(int argc, char const* const* argv) {
   settings s;
   // In the units of data sheets.
   double link_gbits = 400, link_us = 14, inside_gbits = 2880, inside_us = 3.4, memory_gb = 3400;
@@ -49,7 +48,7 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
                                             {"tree", route::tree},
                                             {"grid", route::grid}};
 
-  support::command_line options(
+  CLI::App app(
       "Predicts the strong scaling of dense and sparse optimizer sync, and leaves scaling.csv and "
       "scaling.html in the output folder. It is a model: nothing is timed.");
   auto const rate = support::range(1e-9, 1e300);  // no less, so that no time becomes infinite
@@ -57,92 +56,87 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
 
   // Every number is listed in the output with where it comes from.
   std::vector<assumption> listed;
-  auto const add = [&](std::string const& option, support::setting const& to, char const* what,
-                       char const* basis, support::expected const& argument) {
-    options.add(option, to, what, argument);
+  auto const add = [&](std::string const& option, auto& to, char const* what, char const* basis,
+                       CLI::Validator const& check) {
+    app.add_option(option, to, what)->check(check);
     listed.push_back({option, what, "", basis});
   };
-  add("--parameters", &s.elements, "parameters", "the paper's Llama-1.8B", support::range(1, 1e15));
-  add("--tokens", &s.tokens, "tokens of the global batch", "assumed", support::range(1, 1e15));
-  add("--flops", &s.flops, "FLOP/s of a rank, achieved",
+  add("--parameters", s.elements, "parameters", "the paper's Llama-1.8B", support::range(1, 1e15));
+  add("--tokens", s.tokens, "tokens of the global batch", "assumed", support::range(1, 1e15));
+  add("--flops", s.flops, "FLOP/s of a rank, achieved",
       "assumed: 40 % of an H100's 989 TFLOP/s in bf16", rate);
-  add("--link", &link_gbits, "Gbit/s of a rank between nodes, each way",
+  add("--link", link_gbits, "Gbit/s of a rank between nodes, each way",
       "data sheet of NDR InfiniBand", rate);
-  add("--latency", &link_us, "us per message between nodes",
+  add("--latency", link_us, "us per message between nodes",
       "NCCL's own model of a ring, protocol Simple", latency);
-  add("--round-trip", &round_trip_ms, "ms of a round trip between nodes, on top of that",
+  add("--round-trip", round_trip_ms, "ms of a round trip between nodes, on top of that",
       "assumed: one site", latency);
-  add("--route", &way, "how blocks travel: ring, direct, tree or grid (two hops)",
+  add("--route", way, "how blocks travel: ring, direct, tree or grid (two hops)",
       "assumed: logarithmic latency, as with NCCL's PAT",
-      support::one_of({"ring", "direct", "tree", "grid"}));
-  add("--peer-latency", &peer_us, "us of an all-to-all per peer in another node", "assumed",
+      CLI::IsMember({"ring", "direct", "tree", "grid"}));
+  add("--peer-latency", peer_us, "us of an all-to-all per peer in another node", "assumed",
       latency);
-  add("--ranks-per-node", &s.on.network.ranks_per_node, "ranks per node",
+  add("--ranks-per-node", s.on.network.ranks_per_node, "ranks per node",
       "GH200 nodes of TACC Vista", support::count());
-  add("--inside-link", &inside_gbits, "Gbit/s of a rank within a node, each way",
+  add("--inside-link", inside_gbits, "Gbit/s of a rank within a node, each way",
       "assumed: NCCL reaches 360 of NVLink 4's 450 GB/s", rate);
-  add("--inside-latency", &inside_us, "us per message within a node",
+  add("--inside-latency", inside_us, "us per message within a node",
       "NCCL's own model of a ring, protocol Simple", latency);
-  add("--memory", &memory_gb, "GB/s of device memory", "published STREAM of a GH200", rate);
-  add("--kernel-efficiency", &s.on.kernel_efficiency, "fraction of it that scape's kernels reach",
+  add("--memory", memory_gb, "GB/s of device memory", "published STREAM of a GH200", rate);
+  add("--kernel-efficiency", s.on.kernel_efficiency, "fraction of it that scape's kernels reach",
       "assumed; dense AdamW reaches all", support::range(0.01, 1));
-  add("--block-length", &s.shape.block_length, "neighbours that are selected together",
-      "the default", support::one_of({"1", "8", "16"}));
-  add("--gradient-bytes", &s.on.gradient_bytes, "bytes of a gradient element",
-      "assumed: bf16 gradients", support::one_of({"2", "4"}));
-  add("--lag", &s.lag, "steps between choosing a mask and using it", "the paper",
+  add("--block-length", s.shape.block_length, "neighbours that are selected together",
+      "the default", CLI::IsMember({"1", "8", "16"}));
+  add("--gradient-bytes", s.on.gradient_bytes, "bytes of a gradient element",
+      "assumed: bf16 gradients", CLI::IsMember({"2", "4"}));
+  add("--lag", s.lag, "steps between choosing a mask and using it", "the paper",
       support::range(0, 1000));
-  add("--buckets", &s.buckets, "buckets of scape's overlapped step; 0: no overlap", "the default",
+  add("--buckets", s.buckets, "buckets of scape's overlapped step; 0: no overlap", "the default",
       support::range(0, 1e5));
-  add("--delay", &s.delay, "steps by which scape applies its changes late", "the default",
-      support::one_of({"0", "1"}));
-  add("--damping", &s.damping, "damped directions of each matrix; 8 is recommended", "the default",
+  add("--delay", s.delay, "steps by which scape applies its changes late", "the default",
+      CLI::IsMember({"0", "1"}));
+  add("--damping", s.damping, "damped directions of each matrix; 8 is recommended", "the default",
       support::range(0, scape::max_damping));
-  add("--instruction-rate", &s.on.instruction_rate, "thread instructions per second, at the peak",
+  add("--instruction-rate", s.on.instruction_rate, "thread instructions per second, at the peak",
       "data sheet of an H100: 67 TFLOP/s in fp32", rate);
-  add("--matrix-rows", &s.on.matrix_rows, "rows of a damped matrix", "assumed", support::count());
-  add("--micro-batches", &s.on.micro_batches, "gradients that flat buckets take in per step",
+  add("--matrix-rows", s.on.matrix_rows, "rows of a damped matrix", "assumed", support::count());
+  add("--micro-batches", s.on.micro_batches, "gradients that flat buckets take in per step",
       "assumed", support::count());
-  add("--channels", &s.on.network.channels, "NCCL's channels at most; its default on sockets is 2",
+  add("--channels", s.on.network.channels, "NCCL's channels at most; its default on sockets is 2",
       "the limit of scape's own communicators on a slow link",
-      support::one_of({"1", "2", "4", "8", "16", "32", "64"}));
-  add("--contention", &s.on.contention, "share of a side stream's kernel time that compute loses",
+      CLI::IsMember({"1", "2", "4", "8", "16", "32", "64"}));
+  add("--contention", s.on.contention, "share of a side stream's kernel time that compute loses",
       "assumed: all of it", support::range(0, 1));
-  add("--nccl-contention", &s.on.nccl_contention,
+  add("--nccl-contention", s.on.nccl_contention,
       "share of an NCCL kernel's time that compute loses",
       "assumed: 70 % matmuls, which take twice as long beside it", support::range(0, 1));
-  add("--transport", &transport, "what carries the sparse messages: nccl or host", "the default",
-      support::one_of({"nccl", "host"}));
-  add("--pcie", &pcie_gb, "GB/s of copies between a GPU and pinned memory",
+  add("--transport", transport, "what carries the sparse messages: nccl or host", "the default",
+      CLI::IsMember({"nccl", "host"}));
+  add("--pcie", pcie_gb, "GB/s of copies between a GPU and pinned memory",
       "assumed: PCIe 5.0 x16, for each GPU", rate);
-  add("--window", &window_mb, "MB per round trip on each of the host's connections",
+  add("--window", window_mb, "MB per round trip on each of the host's connections",
       "Linux's default TCP buffers", rate);
-  options.add("--density", &s.densities, "densities of the sparse runs", support::range(1e-9, 1));
-  options.add("--flat", &s.flat, "sparse among all ranks, in place of hierarchical sync");
-  options.add("--separate-tensors", &s.on.separate_tensors,
-              "with hierarchical buckets: copy the gradients, which are not flat");
-  options.add("--float-sums", &s.on.float_sums,
-              "with hierarchical buckets: reduce-scatter 16-bit gradients as floats");
-  options.add("--staged-weights", &s.on.staged_weights,
-              "with hierarchical sync: all-gather the weights through a buffer, against aborts");
-  options.add("--from", &s.from, "ranks of the smallest run, the reference",
-              support::range(1, 1 << 20));
-  options.add("--to", &s.to, "ranks of the largest run", support::range(1, 1 << 20));
-  options.add("--out", &s.out, "output folder");
-  options.add_hidden("--algorithm", &way, support::one_of({"ring", "direct", "tree", "grid"}));
-  old.add_to(options);
-  options.parse(argc, argv);
-  if (old.needs_old_model() && !options.given("--route") && !options.given("--algorithm")) {
-    way = "ring";  // that model's default
-  }
-  if (old.needs_old_model() && !options.given("--inside-link")) inside_gbits = 3600;  // likewise
+  app.add_option("--density", s.densities, "densities of the sparse runs")
+      ->check(support::range(1e-9, 1));
+  app.add_flag("--flat", s.flat, "sparse among all ranks, in place of hierarchical sync");
+  app.add_flag("--separate-tensors", s.on.separate_tensors,
+               "with hierarchical buckets: copy the gradients, which are not flat");
+  app.add_flag("--float-sums", s.on.float_sums,
+               "with hierarchical buckets: reduce-scatter 16-bit gradients as floats");
+  app.add_flag("--staged-weights", s.on.staged_weights,
+               "with hierarchical sync: all-gather the weights through a buffer, against aborts");
+  app.add_option("--from", s.from, "ranks of the smallest run, the reference")
+      ->check(support::range(1, 1 << 20));
+  app.add_option("--to", s.to, "ranks of the largest run")->check(support::range(1, 1 << 20));
+  app.add_option("--out", s.out, "output folder");
+  support::parse(app, argc, argv);
   if (s.to < s.from) {
     throw usage_error(fmt::format("--to {} is less than --from {}", s.to, s.from));
   }
   if (s.buckets > 0 && s.lag == 0) throw usage_error("--buckets needs a --lag of 1 or more");
   if (s.delay > 0 && s.lag != 1) throw usage_error("--delay needs a --lag of 1");
   bool const overlaps = s.buckets > 0 || s.delay > 0;
-  if (!overlaps && options.given("--contention")) {
+  if (!overlaps && app.count("--contention") > 0) {
     throw usage_error("--contention needs --buckets or --delay");
   }
   bool const hierarchical = !s.flat && s.on.network.ranks_per_node > 1;
@@ -157,19 +151,19 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
   bool const through_host = transport == "host";
   for (std::string const option : {"--pcie", "--window"}) {
     if (through_host) break;
-    if (options.given(option)) throw usage_error(option + " needs --transport host");
+    if (app.count(option) > 0) throw usage_error(option + " needs --transport host");
     std::erase_if(listed, [&](assumption const& a) { return a.option == option; });
   }
-  bool const host_peers = through_host && !options.given("--peer-latency");
+  bool const host_peers = through_host && app.count("--peer-latency") == 0;
   if (host_peers) peer_us = host_us_per_peer;
-  if (through_host && options.given("--channels"))
+  if (through_host && app.count("--channels") > 0)
     throw usage_error("--channels needs --transport nccl");
   bool const flat_buckets = s.buckets > 0 && !node_buckets;
   if (s.on.micro_batches > 1 && !flat_buckets)
     throw usage_error("--micro-batches needs --buckets and flat sync");
   for (std::string const option : {"--instruction-rate", "--matrix-rows"}) {
     if (s.damping > 0) break;
-    if (options.given(option)) throw usage_error(option + " needs --damping");
+    if (app.count(option) > 0) throw usage_error(option + " needs --damping");
     std::erase_if(listed, [&](assumption const& a) { return a.option == option; });
   }
   if (s.densities.size() > 4) throw usage_error("--density: at most 4 fit into a chart");
@@ -191,11 +185,8 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
     if (a.option == "--contention" && !overlaps) continue;
     if (a.option == "--micro-batches" && !flat_buckets) continue;
     if (a.option == "--channels" && through_host) continue;
-    bool const is_route = a.option == "--route";
-    a.value = is_route ? way : options.value(a.option);
-    if (options.given(a.option) || (is_route && options.given("--algorithm"))) {
-      a.basis = "command line";
-    }
+    a.value = app.get_option(a.option)->as<std::string>();
+    if (app.count(a.option) > 0) a.basis = "command line";
     if (a.option == "--peer-latency" && host_peers) {
       a.value = fmt::format("{:g}", peer_us);
       a.basis = "CPU time of the PyTorch package's host transport";
@@ -225,7 +216,6 @@ settings parse_settings(int argc, char const* const* argv, old_flags& old) {
     list_flag("--staged-weights", "weights' all-gather within a node", s.on.staged_weights,
               "staged", "in place", "assumed: no regroup after an abort");
   }
-  old.apply(options, s);
   return s;
 }
 
@@ -245,7 +235,6 @@ std::vector<run> sweep(settings const& s) {
   for (double const d : s.densities) {
     scape::sparse_optimizer_options const o{.density = d,
                                             .max_norm = 1,
-                                            .format = s.format,
                                             .lag = s.lag,
                                             .buckets = s.buckets,
                                             .overlap_forward = s.buckets > 0,
@@ -390,23 +379,18 @@ std::string charts_html(std::vector<run> const& runs) {
   return figure_html(efficiency) + figure_html(gain);
 }
 
-int report(prediction const& p, std::filesystem::path const& out, std::string const& command) {
-  auto const& runs = p.runs;
-  std::string body;
-  for (auto const& note : p.notes) {
-    body += fmt::format("<p>{}</p>\n", support::escape_html(note));
-    fmt::print("{}\n\n", note);
-  }
-  body += charts_html(runs);
-  auto tables = p.tables;
-  tables.insert(tables.end(),
-                {assumption_table(p.assumptions), step_table(runs), phase_table(runs)});
+int report(settings const& s, std::string const& command) {
+  auto const runs = sweep(s);
+  std::array const tables{cost_table(s), assumption_table(s.assumptions), step_table(runs),
+                          phase_table(runs)};
+  fmt::print("{}\n\n", what_it_is);
+  auto body = fmt::format("<p>{}</p>\n", support::escape_html(what_it_is)) + charts_html(runs);
   for (auto const& t : tables) {
     body += html(t);
     fmt::print("{}\n", text(t));
   }
-  auto const page = out / "scaling.html";
-  support::write_atomically(out / "scaling.csv", csv(raw_table(runs)));
+  auto const page = s.out / "scaling.html";
+  support::write_atomically(s.out / "scaling.csv", csv(raw_table(runs)));
   support::write_atomically(page, html(support::page{.program = "scaling",
                                                      .heading = "Predicted strong scaling",
                                                      .body = std::move(body),
@@ -420,12 +404,7 @@ int report(prediction const& p, std::filesystem::path const& out, std::string co
 int main(int argc, char** argv) {
   return support::run_program("scaling", [&] {
     try {
-      old_flags old;
-      auto const s = parse_settings(argc, argv, old);
-      auto const p = old.needs_old_model()
-                         ? old.predict(s)
-                         : prediction{{what_it_is}, {cost_table(s)}, s.assumptions, sweep(s)};
-      return report(p, s.out, support::command_of(argc, argv));
+      return report(parse_settings(argc, argv), support::command_of(argc, argv));
     } catch (scape::argument_error const& e) {
       throw usage_error(e.what());
     }

@@ -28,8 +28,8 @@
 #include "basis_rotation/device_memory.cuh"
 #include "basis_rotation/methods.hpp"
 #include "basis_rotation/sparse_matrix_optimizer.hpp"
-#include "support/command_line.hpp"
 #include "support/device.cuh"
+#include "support/options.hpp"
 
 namespace {
 
@@ -167,19 +167,19 @@ int run(settings const& s) {
 
 int main(int argc, char** argv) {
   settings s;
-  support::command_line options(
+  CLI::App app(
       "Fits a quadratic with a sparse data-parallel matrix optimizer on all GPUs, and compares the "
       "weights with the host's.");
   std::vector<std::string> names;
   for (auto const& m : methods) {
     if (!m.stagewise_lr) names.emplace_back(m.name);
   }
-  options.add("--method", &s.method, "the matrix step", support::one_of(names));
-  options.add("--steps", &s.steps, "optimizer steps", support::count());
-  options.add("--density", &s.density, "fraction of gradients and of updates sent per step",
-              support::range(1e-6, 1));
+  app.add_option("--method", s.method, "the matrix step")->check(CLI::IsMember(names));
+  app.add_option("--steps", s.steps, "optimizer steps")->check(support::count());
+  app.add_option("--density", s.density, "fraction of gradients and of updates sent per step")
+      ->check(support::range(1e-6, 1));
   return support::run_program("basis_rotation_nccl", [&] {
-    options.parse(argc, argv);
+    support::parse(app, argc, argv);
     return run(s);
   });
 }

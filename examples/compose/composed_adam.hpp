@@ -57,8 +57,7 @@ inline void copy_to(scape::cuda_context const& ctx, std::span<float const> from,
 }
 #endif
 
-//! The third parameter has no effect; release 0.3 took a buffer type there.
-template <scape::update_rule Rule, scape::communicator Comm, class = void>
+template <scape::update_rule Rule, scape::communicator Comm>
 class composed_adam {
   using context = typename Comm::context_type;
   using mask_ring = scape::lagged_mask_allgather<Comm>;

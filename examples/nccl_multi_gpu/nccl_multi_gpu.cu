@@ -27,9 +27,9 @@
 #include <scape/optim/adams.hpp>
 #include <scape/optim/sparse_optimizer.cuh>
 
-#include "support/command_line.hpp"
 #include "support/device.cuh"
 #include "support/files.hpp"
+#include "support/options.hpp"
 
 namespace {
 
@@ -228,25 +228,21 @@ int main(int argc, char** argv) {
   // Kernels are loaded at the start, and not when a device waits for the others.
   setenv("CUDA_MODULE_LOADING", "EAGER", 0);
   settings o;
-  support::command_line options(
+  CLI::App app(
       "Trains on all GPUs of this machine, with a thread for each; with --rank, --size and "
       "--id-file it is one of several processes with a GPU each.");
-  options.add("--graph", &o.graph,
-              "capture the step into CUDA graphs; best with a process per GPU");
-  options.add("--offload", &o.offload, "keep the residual in host memory");
-  options.add("--n", &o.n, "parameters", support::range(1, 1e12));
-  options.add("--steps", &o.steps, "of each run", support::range(5, 1e6));
-  options.add("--rank", &o.rank, "of this process", support::range(0, 1e5));
-  options.add("--size", &o.size, "number of processes", support::count());
-  options.add("--id-file", &o.id_file, "rank 0 writes it, the others read it");
-  options.needs("--id-file", "--rank");
-  options.needs("--size", "--id-file");
-  options.needs("--rank", "--size");
-  bool threads = false;  // release 0.2a's name for the default
-  options.add_hidden("--threads", &threads);
+  app.add_flag("--graph", o.graph,
+               "capture the step into CUDA graphs; best with a process per GPU");
+  app.add_flag("--offload", o.offload, "keep the residual in host memory");
+  app.add_option("--n", o.n, "parameters")->check(support::range(1, 1e12));
+  app.add_option("--steps", o.steps, "of each run")->check(support::range(5, 1e6));
+  app.add_option("--rank", o.rank, "of this process")->check(support::range(0, 1e5));
+  app.add_option("--size", o.size, "number of processes")->check(support::count());
+  app.add_option("--id-file", o.id_file, "rank 0 writes it, the others read it")->needs("--rank");
+  app.get_option("--size")->needs("--id-file");
+  app.get_option("--rank")->needs("--size");
   return support::run_program("nccl_multi_gpu", [&] {
-    options.parse(argc, argv);
-    if (threads && o.size > 0) throw support::usage_error("--threads excludes --rank");
+    support::parse(app, argc, argv);
     if (o.size == 0) return run_threads(o);
     if (o.rank >= o.size) throw support::usage_error("--rank is not less than --size");
     run_rank(o, exchange_id(o.id_file, o.rank == 0), o.rank, o.size, [] {});

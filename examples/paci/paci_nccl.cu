@@ -25,8 +25,8 @@
 #include "paci/fixed_order.hpp"
 #include "paci/gpu_grid.cuh"
 #include "paci/nccl_stage.cuh"
-#include "support/command_line.hpp"
 #include "support/files.hpp"
+#include "support/options.hpp"
 
 namespace {
 
@@ -160,31 +160,33 @@ settings parse(int argc, char** argv) {
   using support::range;
   settings s;
   auto& t = s.training;
-  support::command_line options(
+  CLI::App app(
       "Trains a small MLP in an asynchronous pipeline (PACI) on the GPUs of this machine, with a "
       "sparse AdamW step among each stage's replicas. Exits with 77 if there is no GPU.");
-  options.add("--stages", &s.stages, "pipeline stages, one layer each; default: up to 4",
-              range(1, 1024));
-  options.add("--replicas", &s.replicas, "data-parallel replicas; default: up to 2",
-              range(1, 1024));
-  options.add("--window", &t.window, "micro-batches per optimizer step", range(1, 1024));
-  options.add("--flush", &t.flush, "synchronous 1F1B: drain the pipeline before every step");
-  options.add("--steps", &t.steps, "optimizer steps", range(2, 1e6));
-  options.add("--width", &t.task.width, "of the layers", range(2, 8192));
-  options.add("--rows", &t.task.rows, "samples per micro-batch", range(1, 8192));
-  options.add("--lr", &t.lr, "constant learning rate", support::positive());
-  options.add("--density", &t.density, "fraction sent per step; 1: dense, in float32",
-              range(1e-6, 1));
-  options.add("--timeout", &s.timeout, "seconds without progress until a rank gives up",
-              range(0.001, 1e6));
-  options.add("--fail", &s.fail,
-              "inject a fault: a rank throws, silently stops, or gets a NaN gradient",
-              support::one_of({"throw", "hang", "nan"}));
-  options.add("--fail-rank", &s.fail_rank, "that rank: replica * stages + stage", range(0, 1e6));
-  options.add("--fail-at", &s.fail_at, "after this micro-batch's backward pass", range(0, 1e10));
-  options.needs("--fail-rank", "--fail");
-  options.needs("--fail-at", "--fail");
-  options.parse(argc, argv);
+  app.add_option("--stages", s.stages, "pipeline stages, one layer each; default: up to 4")
+      ->check(range(1, 1024));
+  app.add_option("--replicas", s.replicas, "data-parallel replicas; default: up to 2")
+      ->check(range(1, 1024));
+  app.add_option("--window", t.window, "micro-batches per optimizer step")->check(range(1, 1024));
+  app.add_flag("--flush", t.flush, "synchronous 1F1B: drain the pipeline before every step");
+  app.add_option("--steps", t.steps, "optimizer steps")->check(range(2, 1e6));
+  app.add_option("--width", t.task.width, "of the layers")->check(range(2, 8192));
+  app.add_option("--rows", t.task.rows, "samples per micro-batch")->check(range(1, 8192));
+  app.add_option("--lr", t.lr, "constant learning rate")->check(support::positive());
+  app.add_option("--density", t.density, "fraction sent per step; 1: dense, in float32")
+      ->check(range(1e-6, 1));
+  app.add_option("--timeout", s.timeout, "seconds without progress until a rank gives up")
+      ->check(range(0.001, 1e6));
+  app.add_option("--fail", s.fail,
+                 "inject a fault: a rank throws, silently stops, or gets a NaN gradient")
+      ->check(CLI::IsMember({"throw", "hang", "nan"}));
+  app.add_option("--fail-rank", s.fail_rank, "that rank: replica * stages + stage")
+      ->check(range(0, 1e6))
+      ->needs("--fail");
+  app.add_option("--fail-at", s.fail_at, "after this micro-batch's backward pass")
+      ->check(range(0, 1e10))
+      ->needs("--fail");
+  support::parse(app, argc, argv);
   if (s.fail_at >= t.steps * t.window) {
     throw usage_error("--fail-at " + to_string(s.fail_at) + " is not one of " +
                       to_string(t.steps * t.window) + " micro-batches");

@@ -3,7 +3,7 @@
 scape_dependency(CLI11 CLI11::CLI11 libcli11-dev "examples and the benchmarks with reports are")
 scape_dependency(fmt fmt::fmt libfmt-dev "examples and the benchmarks with reports are")
 if(CLI11_FOUND AND fmt_FOUND)
-  add_library(scape_report STATIC chart.cpp command_line.cpp table.cpp)
+  add_library(scape_report STATIC chart.cpp table.cpp)
   target_compile_options(scape_report PRIVATE -O0)  # compiled sooner, and they have little to do
   set_target_properties(scape_report PROPERTIES UNITY_BUILD "${SCAPE_MERGE_TESTS}")
   target_include_directories(scape_report PUBLIC ${PROJECT_SOURCE_DIR}/examples)

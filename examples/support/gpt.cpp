@@ -59,11 +59,8 @@ scape::layout layout_of(gpt_shape const& shape, parameter_range const& range, in
     auto const policy = t.rows == 1 ? scape::span_policy::always : scape::span_policy::sparse;
     spans.push_back(
         {.name = t.name, .offset = t.offset - range.begin, .length = t.length(), .policy = policy});
-    [&](auto& span) {  // generic, so that it also compiles with the headers of earlier releases
-      if constexpr (requires { span.columns; })
-        span.columns = t.rows == 1 ? 1 : t.length() / t.rows;
-      if constexpr (requires { span.transposed; }) span.transposed = t.name.starts_with("block");
-    }(spans.back());
+    spans.back().columns = t.rows == 1 ? 1 : t.length() / t.rows;
+    spans.back().transposed = t.name.starts_with("block");
   }
   scape::layout_options options{.scope = scope, .block_length = block_length};
   if (density < 1) options.balance = density;  // dense messages are equally long anyway

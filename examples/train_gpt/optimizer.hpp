@@ -32,9 +32,7 @@ class rank_optimizer {
   virtual void add_gradients(std::span<float const> /*gradient*/, bool /*last*/) { no_buckets(); }
   virtual scape::step_report finish_step(std::span<float> /*weights*/) { no_buckets(); }
   //! Only with a delay.
-  virtual scape::step_report deliver(std::span<float> /*weights*/) {
-    throw std::logic_error("this optimizer has no delay");
-  }
+  virtual scape::step_report deliver(std::span<float> weights) = 0;
 
   [[nodiscard]] virtual std::int64_t calls() const = 0;
   virtual void save(scape::checkpoint_directory& to, std::span<float const> weights) = 0;
@@ -63,11 +61,7 @@ class host_optimizer : public rank_optimizer {
     return optimizer_.step(ctx_, weights, gradient, {.groups = {&arguments, 1}});
   }
   scape::step_report deliver(std::span<float> weights) override {
-    if constexpr (requires { optimizer_.deliver(ctx_, weights); }) {
-      return optimizer_.deliver(ctx_, weights);
-    } else {
-      return rank_optimizer::deliver(weights);
-    }
+    return optimizer_.deliver(ctx_, weights);
   }
   [[nodiscard]] std::int64_t calls() const override { return optimizer_.calls(); }
   void save(scape::checkpoint_directory& to, std::span<float const> weights) override {

@@ -9,9 +9,10 @@
 #include <optional>
 #include <scape/optim/options.hpp>
 #include <string>
+#include <vector>
 
-#include "support/command_line.hpp"
 #include "support/gpt.hpp"
+#include "support/program.hpp"
 
 namespace train_gpt {
 
@@ -50,11 +51,7 @@ struct settings {
   std::int64_t checkpoint_every = 0;
   bool resume = false, quiet = false;
 
-  //! Only compat.cpp reads these.
-  struct {
-    std::string preset = {}, device = "host";
-    bool old_command = false, wire_given = false;
-  } compat = {};
+  std::string values = {};  // of all options, as text, which the ranks compare
 };
 
 struct run {
@@ -63,8 +60,20 @@ struct run {
   scape::sparse_optimizer_options sync;
   double lr = 0;
   std::uint64_t seed = 1;
-  bool balanced = true;  // the shards' messages are equally long at the run's density
   bool delayed = false;
 };
+
+//! Ends the program after --help. Throws support::usage_error.
+[[nodiscard]] settings parse_settings(int argc, char const* const* argv);
+//! One run of `optimizer`. The number in a sparse run's name is the density in percent.
+[[nodiscard]] run make_run(settings const& s, std::string const& optimizer, double density,
+                           std::uint64_t seed);
+//! The single run or the suite's runs, for each seed.
+[[nodiscard]] std::vector<run> make_runs(settings const& s);
+
+//! The folder of a run's checkpoints. Its curve has the same path, with ".csv" appended.
+[[nodiscard]] inline std::filesystem::path checkpoint_folder(settings const& s, run const& r) {
+  return s.out / (r.name + "-seed" + std::to_string(r.seed));
+}
 
 }  // namespace train_gpt

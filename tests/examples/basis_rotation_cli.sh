@@ -44,16 +44,13 @@ for option in '--beta2 0.5' '--weight-decay 1' '--clip 0.01' '--horizon 10'; do
   delays changed $option
   [ "$(grep -c -F -x -f plain/runs.csv changed/runs.csv)" -eq 1 ] || fail "$option misses a run"
 done
-delays fast --fast
-cmp -s plain/losses.csv fast/losses.csv || fail "--fast has other losses"
-grep -q -e '--fast is deprecated' stderr || fail "--fast: no warning"
 delays search --lr-search 0.008,0.003
 [ "$(grep -c 'inside$' stdout)" -eq 4 ] || fail "--lr-search ends at an edge"
 grep -q '^adam,8,yes,uniform,10,0.0015,1,0,' search/losses.csv || fail "--lr-search: losses.csv"
 
 # 3 methods with 2 seeds: on one rank, dense, and at 2 densities.
 [ "$(wc -l < all/sync.csv)" -eq $((1 + 3 * 2 * 4)) ] || fail "quick: sync.csv"
-"$program" $quick --parts sync --methods 1st-bi --ranks 2 --sync-steps 8 --sync-lr 0.004 \
+"$program" $quick --parts sync --methods 1st-bilateral --ranks 2 --sync-steps 8 --sync-lr 0.004 \
   --density 0.5 --wire float8 --out sync > stdout 2> stderr || fail "sync"
 grep -q '^1st-bilateral,2,0.004,2,0.5,float8,' sync/sync.csv || fail "sync: flags"
 grep -q 'for 8 steps' stdout || fail "--sync-steps"
@@ -72,23 +69,11 @@ refuse 'absent' $skew --skew text,absent --out out
 refuse 'excludes' $skew --skew text,capitals --corpus text --out out
 refuse 'needs sync among' --quick --parts delay --skew text,capitals --out out
 
-# Flags and method names of c2d1980.
-"$program" $quick --methods 2nd-bi --interval 4 --budget-interval 10 --seed 7 --warmup 2 \
-  --validate-every 5 --out old > stdout 2> stderr || fail "old flags"
-grep -q '^2nd-bilateral,1,yes,uniform,4,[^,]*,7,' old/runs.csv || fail "--interval, --seed"
-grep -q '^2nd-bilateral,8,yes,inverse,10,[^,]*,8,' old/runs.csv || fail "--budget-interval"
-grep -q 'inverse' stdout || fail "old flags: no table of refreshes"
-"$program" --help | grep -E 'nesterov|2nd-bi[^l]|--fast' && fail "old names in --help"
-
-# Its part sync: 4 methods' energy and 13 runs with masks, each looked at after steps 3 and 6.
-[ -e sync/energy.csv ] && fail "the old study beside --density"
-"$program" $quick --parts sync --methods adam --ranks 2 --sync-steps 6 --validate-every 3 \
-  --sync-lr 0.01 --interval 2 --out bases > stdout 2> stderr || fail "old sync"
-grep -q "momentum's energy" stdout || fail "old sync: no table of energy"
-awk -F, 'NR > 1 { bad += !(0.01 < $3 && $3 < $4 && $4 < $6 && $5 < $6 && $6 <= 1) }
-         END { exit bad || NR != 9 }' bases/energy.csv || fail "the rotation does not concentrate energy"
-[ "$(wc -l < bases/masks.csv)" -eq 27 ] || fail "old sync: masks.csv"
-[ "$(grep '^2nd-bilateral,.*,6,' bases/masks.csv | cut -d, -f7 | sort -u | wc -l)" -eq 5 ] ||
-  fail "the density or the basis of the masks has no effect"
+# The intervals of refreshes, and the seed.
+"$program" $quick --methods 2nd-bilateral --interval 4 --budget-interval 10 --seed 7 --warmup 2 \
+  --validate-every 5 --out refreshes > stdout 2> stderr || fail "refreshes"
+grep -q '^2nd-bilateral,1,yes,uniform,4,[^,]*,7,' refreshes/runs.csv || fail "--interval, --seed"
+grep -q '^2nd-bilateral,8,yes,inverse,10,[^,]*,8,' refreshes/runs.csv || fail "--budget-interval"
+grep -q 'inverse' stdout || fail "refreshes: no table of refreshes"
 
 finish

@@ -26,7 +26,7 @@ grep -q 'paci-8' stdout || fail "compare: no table"
 grep -q '</html>' all/report.html || fail "compare: report.html"
 grep -q -E 'nan|(src|href)=' all/report.html && fail "compare: report.html has nan or links"
 
-# Flags of c2d1980. A flush is deterministic, so each one shows in the weights.
+# A flush is deterministic, so each flag shows in the weights.
 flush="$quick --schedule flush --flush-window 8 --quiet"
 rotated='--optimizer 2nd-bilateral'
 if [ "${SCAPE_TEST_ALL:-1}" = 1 ]; then
@@ -48,39 +48,9 @@ refuse 'needs a rotated Adam' $quick --interval 5 --out out
 refuse 'needs --optimizer adamw' $quick --damping 8 --optimizer muon --out out
 refuse 'more factors' $quick --slower 1,1,1,1,1 --out out
 
-# Flags that only c2d1980 had, and the meanings that they give to others.
-old="--corpus text --stages 2 --layers 1 --width 8 --heads 2 --context 8 --quiet --micro-batches 8"
-old="$old --schedule flush --flush-window 2"
-for flag in '--optimizer dense-adams' '--optimizer dense-adamw' '--optimizer scape-adams' \
-  '--optimizer scape-adamw' '--batch 3' '--clip 0.01' '--micro-batches 4'; do
-  "$program" $old --replicas 2 $flag --out flag > stdout 2> stderr || fail "$flag"
-  column weights_hash flag/summary.csv >> old_hashes
-done
-[ "$(sort -u old_hashes | wc -l)" -eq 7 ] || fail "an old flag has no effect"
-# With a rate of almost 0 the validation loss stays the same, unlike the loss of the batches.
-for n in 2 8; do
-  "$program" $old --micro-batches $n --lr 1e-30 --target 6 --out flag > stdout 2> stderr ||
-    fail "--target"
-  [ "$(column steps_to_target flag/summary.csv)" = 1 ] || fail "steps to the validation loss"
-  column loss flag/summary.csv >> losses
-done
-[ "$(sort -u losses | wc -l)" -eq 1 ] || fail "the loss is not of held-out text"
-# lasts <least seconds> <argument>...: of one forward pass of 200 ms.
-lasts() {
-  least=$1
-  shift
-  "$program" --workload sleep --stages 1 --micro-batches 1 --schedule async --forward-ms 200 \
-    --backward-ms 0 --corpus text "$@" --out sleep > stdout 2> stderr || fail "sleep: $*"
-  column seconds sleep/summary.csv | awk -v least="$least" '{ exit $1 < least }' ||
-    fail "less than $least s: $*"
-}
-lasts 0.2
-grep -q loss stdout stderr sleep/summary.csv && fail "sleep: a loss"
-lasts 0.38 --jitter 1 --seed 57 # whose first draw almost doubles it
-refuse 'not a multiple of the window 3' $old --flush-window 3 --out out
-refuse 'excludes --steps' $old --steps 4 --out out
-refuse 'excludes --damping' $old --damping 8 --out out
-refuse 'needs --forward-ms' --workload sleep --forward-ms 0 --backward-ms 0 --out out
-"$program" --help | grep -E -e '--micro-batches|--workload|--jitter|dense-' && fail "old flags in --help"
+# A pass lasts at least as long as its flag says.
+"$program" --corpus text --stages 1 --layers 1 --steps 1 --batch 1 --schedule async \
+  --forward-ms 200 --backward-ms 0 --out slow > stdout 2> stderr || fail "--forward-ms"
+column seconds slow/summary.csv | awk '{ exit $1 < 0.2 }' || fail "a pass of less than 200 ms"
 
 finish

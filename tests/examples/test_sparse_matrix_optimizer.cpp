@@ -401,7 +401,7 @@ TEST_CASE("the manual's matrix step") {
   scape::run_threads(2, [](communicator& comm) {
     floats model_weights(n);
     floats const own_gradient(n, 1);
-#include "matrix_optimizers_1.inc"
+#include "rotation_1.inc"
     CHECK(model_weights == floats(n, -1.0F / 64));  // -0.1 / 8 and -0.1 / 6, quantized
   });
 }

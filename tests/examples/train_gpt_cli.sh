@@ -23,16 +23,11 @@ refuse '--density' $small --density 0.5 --out out
 refuse '--buckets' $sparse --residual bfloat16 --out out
 refuse '--buckets' $sparse --micro-batches 2 --out out
 refuse '--micro-batches 3 does not divide --batch 2' $sparse --buckets 2 --micro-batches 3 --out out
-refuse '--buckets does not work with' $sparse --buckets 2 --wire fp16 --out out
 refuse '--delay-start needs --delay 1' $sparse --delay-start 3 --out out
 refuse '--delay 1 needs' $sparse --delay 1 --lag 0 --out out
-refuse '--delay does not work with' $sparse --delay 1 --wire fp16 --out out
-refuse '--damping does not work with' $sparse --damping 8 --wire fp16 --out out
-refuse '--damping does not work with' $sparse --damping 8 --preset literal --out out
 refuse '--damping needs' $small --optimizer dense-adamw --damping 8 --out out
 refuse '--recipe needs' $small --optimizer dense-adamw --recipe recommended --out out
 refuse '--recipe requires --optimizer' $small --recipe slow_links --out out
-refuse '--recipe does not work with' $sparse --recipe recommended --wire fp16 --out out
 refuse 'absent' $small --corpus absent --out out
 refuse 'too small' $small --context 4000 --out out
 
@@ -69,8 +64,7 @@ for flags in '--damping 0 --lr 0.01' '--damping 2 --delay 0 --beta1 0.9 --lr 0.0
   "$program" $small --steps 4 --suite demo $flags --out demo > /dev/null || fail "demo $flags"
   in_demo scape-adamw $flags
 done
-# A resumed demo keeps its recipe. Before release 0.5.0, that was the one of --damping 0.
-# Up to 0.7.0, the suite `quick` had that of --damping 8.
+# A resumed demo keeps its recipe, also those of --damping 0 and 8, which stored demos have.
 for flags in demo 'demo --damping 0' quick 'quick --damping 8'; do
   "$program" $small --steps 4 --suite $flags --checkpoint-every 2 --out demo > whole_demo ||
     fail "demo $flags"
@@ -94,8 +88,6 @@ rm -r seeds/scape-adamw-10-seed2/*.step-10.* seeds/*-seed3*
 "$program" $seeds --resume > /dev/null || fail "resumed seeds"
 [ "$(cut -d, -f5,8 seeds/summary.csv)" = "$(cut -d, -f5,8 whole_seeds.csv)" ] ||
   fail "resumed seeds: other losses or weights"
-# No release has taken a preset for a suite.
-refuse '--preset requires --optimizer' $small --suite demo --preset literal --out out
 
 # Full density is the dense optimizer, bit for bit; so are two equal runs.
 "$program" $small --steps 12 --optimizer scape-adams --density 1 --wire float32 --out full > /dev/null ||
@@ -143,34 +135,21 @@ cmp -s parts/summary.csv whole/summary.csv || fail "summary.csv differs after re
 cmp -s parts/scape-adams-10-seed1.csv whole/scape-adams-10-seed1.csv ||
   fail "the curves differ after resuming"
 
-# Flags of c2d1980: each one shows in the weights.
+# Each flag shows in the weights.
 old="$sparse --ranks 2 --width 4 --context 8 --lr 0.02"
 if [ "${SCAPE_TEST_ALL:-1}" = 1 ]; then
-  for flag in '--device host' '--seed 5' '--warmup 1' '--beta1 0.8' '--beta2 0.9' '--weight-decay 0' \
-    '--clip 0.01' '--lag 2' '--wire fp32' '--wire bf16' '--preset staleness_aware' '--preset literal'; do
+  for flag in '' '--seed 5' '--warmup 1' '--beta1 0.8' '--beta2 0.9' '--weight-decay 0' \
+    '--clip 0.01' '--lag 2' '--wire float32' '--wire bfloat16'; do
     "$program" $old --steps 4 $flag --out flag > stdout 2> stderr || fail "$flag"
     column weights_hash flag/summary.csv >> hashes
   done
-  [ "$(sort -u hashes | wc -l)" -eq 12 ] || fail "a flag has no effect"
+  [ "$(sort -u hashes | wc -l)" -eq 10 ] || fail "a flag has no effect"
 fi
-refuse '--device cuda' $old --device cuda --ranks 1024 --out out
 refuse 'cannot end at --density 0' $old --density 0 --ramp 2 --out out
-refuse 'do not work with' $small --suite demo --wire fp16 --out out
-"$program" --help | grep -E -e '--preset|--device|fp32|bf16|fp16|c2d1980' && fail "old flags in --help"
-
-# What only c2d1980 accepted gives its training: the same losses, up to the rounding to float16.
-"$program" $old --steps 100 --wire fp16 --out fp16 > stdout 2> stderr || fail "--wire fp16"
-paste -d, "$fixture/losses.csv" fp16/scape-adams-10-seed1.csv |
-  awk -F, 'NR > 1 { d = ($2 - $4) ^ 2; moved += d > 1e-12; bad += d > ($1 <= 10 ? 0.005 : 0.2) ^ 2 }
-           END { exit bad || !moved || NR != 101 }' || fail "the losses with --wire fp16"
 "$program" $old --steps 4 --density 0 --out none > stdout 2> stderr || fail "--density 0"
 # The first step is dense; then only norms and biases are sent, 60 of 1308 parameters.
 column density none/scape-adams-0-seed1.csv | grep -q '^0\.0458' || fail "--density 0 sends matrices"
 tiny="$small --ranks 2 --width 4 --context 8 --lr 0.02"
-"$program" $tiny --steps 2 --suite quality --wire fp16 --out quality > stdout 2> stderr ||
-  fail "the old suite"
-[ "$(cut -d, -f1 quality/summary.csv | xargs)" = \
-  'run dense-adams scape-adams-10 scape-adams-1 scape-adams-10-literal' ] || fail "the old suite's runs"
 
 # A run of c2d1980 continues: its curve stays, and later losses are close to that release's.
 mkdir old corrupt
@@ -186,12 +165,20 @@ paste -d, "$fixture/losses.csv" old/scape-adams-10-seed1.csv |
 # Its suite "quality" had a literal run. The same state stands in for that run's checkpoint.
 mkdir literal
 cp old/*.checkpoint literal/scape-adams-90-literal-seed1.checkpoint
-refuse '--damping does not work with' $tiny --suite quality --damping 8 --resume --out literal
 "$program" $tiny --steps 100 --suite quality --resume --out literal > stdout 2> stderr ||
   fail "resuming the literal run"
-[ "$(column run literal/summary.csv)" = scape-adams-10-literal ] || fail "no literal run"
-[ "$(column steps literal/summary.csv)" = 100 ] || fail "the literal run's steps"
+grep '^run,\|^scape-adams-10-literal,' literal/summary.csv > literal.csv
+[ "$(column steps literal.csv)" = 100 ] || fail "the literal run's steps"
 [ "$(head -n 41 literal/scape-adams-10-literal-seed1.csv)" = \
   "$(head -n 41 old/scape-adams-10-seed1.csv)" ] || fail "the literal run's curve was lost"
+# A single run finds it too, in that file and in the folder that it has written since.
+mkdir single_literal
+mv literal/*.checkpoint single_literal
+for out in single_literal literal; do
+  rm -rf $out/scape-adams-10-seed1
+  "$program" $old --steps 100 --resume --out $out > stdout 2> stderr || fail "resuming $out"
+  [ "$(cut -d, -f1 $out/summary.csv | xargs)" = 'run scape-adams-10-literal' ] || fail "$out: runs"
+  cmp -s $out/scape-adams-10-literal-seed1.csv old/scape-adams-10-seed1.csv || fail "$out: curve"
+done
 
 finish

@@ -167,7 +167,7 @@ class step_data {
   template <class Rule>
   void update(Context const& ctx, detail::masked_shards const& own,
               detail::received_messages const& received, float* v) {
-    detail::update_job<float const*, float*> const job{
+    detail::update_job<float*> const job{
         .state = state_.data(),
         .ranges = ranges_.data(),
         .groups = groups_.data(),
@@ -175,7 +175,7 @@ class step_data {
         .gradient = gradient_.data() + layout_.begin(1),
         .weights = weights_.data() + layout_.begin(1)};
     auto* const message = buffers_.gathered.last(buffers_.own.size()).data();
-    update_shard<detail::rule_of<Rule>>(op, ctx, own, job,
+    update_shard<Rule>(op, ctx, own, job,
                                         detail::encoded_values{received, format_, message});
   }
   [[nodiscard]] bool keeps_weights() const noexcept { return format_ != wire::float32; }

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 if(SCAPE_MPI)
-  add_executable(network main.cpp measure.cpp old_flags.cpp report.cpp results.cpp)
+  add_executable(network main.cpp measure.cpp report.cpp results.cpp)
   target_include_directories(network PRIVATE ../..)
   target_link_libraries(network PRIVATE scape_report scape::core scape::mpi)
 endif()

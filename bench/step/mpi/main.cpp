@@ -16,31 +16,33 @@
 #include "measure.hpp"
 #include "report.hpp"
 #include "results.hpp"
-#include "support/command_line.hpp"
 #include "support/files.hpp"
+#include "support/options.hpp"
 
 int main(int argc, char** argv) {
   using support::range;
   network::settings s;
   std::filesystem::path out = "network_out";
   auto const command = support::command_of(argc, argv);
-  support::command_line options("Times dense and sparse steps over MPI; start it with mpirun.");
-  options.add("--link", &s.link, "name of the network in the tables", {[](std::string const& name) {
-                bool const ok = name.find_first_of(",\n") == name.npos;
-                return std::string(ok ? "" : "a cell of network.csv has no comma");
-              }});
-  options.add("--parameters", &s.elements, "parameters", range(1, 0x1p33));
-  options.add("--density", &s.densities, "densities of the sparse runs", range(0, 1));
-  options.add("--buckets", &s.buckets, "their buckets; 0: step()", range(0, 1024));
-  options.add("--max-norm", &s.max_norms, "their clip limits; 0: none", range(0, 1e30));
-  options.add("--delay", &s.delays, "their delays", range(0, 1));
-  options.add("--compute", &s.compute, "ms of a sleep for forward and backward", range(0, 1e6));
-  options.add("--steps", &s.steps, "timed steps of a run, at most", range(1, 10000));
-  options.add("--seconds", &s.seconds, "of a run, after which fewer steps will do", range(0, 1e6));
-  options.add("--out", &out, "output folder");
-  s.old.add_to(options);
+  CLI::App app("Times dense and sparse steps over MPI; start it with mpirun.");
+  app.add_option("--link", s.link, "name of the network in the tables")
+      ->check([](std::string const& name) {
+        bool const ok = name.find_first_of(",\n") == name.npos;
+        return std::string(ok ? "" : "a cell of network.csv has no comma");
+      });
+  app.add_option("--parameters", s.elements, "parameters")->check(range(1, 0x1p33));
+  app.add_option("--density", s.densities, "densities of the sparse runs")->check(range(0, 1));
+  app.add_option("--buckets", s.buckets, "their buckets; 0: step()")->check(range(0, 1024));
+  app.add_option("--max-norm", s.max_norms, "their clip limits; 0: none")->check(range(0, 1e30));
+  app.add_option("--delay", s.delays, "their delays")->check(range(0, 1));
+  app.add_option("--compute", s.compute, "ms of a sleep for forward and backward")
+      ->check(range(0, 1e6));
+  app.add_option("--steps", s.steps, "timed steps of a run, at most")->check(range(1, 10000));
+  app.add_option("--seconds", s.seconds, "of a run, after which fewer steps will do")
+      ->check(range(0, 1e6));
+  app.add_option("--out", out, "output folder");
   return support::run_program("network", [&] {
-    options.parse(argc, argv);
+    support::parse(app, argc, argv);
     scape::mpi_environment const mpi(argc, argv, MPI_THREAD_MULTIPLE);
     try {
       scape::mpi_communicator comm(MPI_COMM_WORLD, {.progress_thread = true});

@@ -57,7 +57,6 @@ std::vector<scape::sparse_optimizer_options> sparse_runs(settings const& s) {
                           .max_norm = static_cast<float>(max_norm),
                           .buckets = static_cast<int>(buckets),
                           .delay = static_cast<int>(delay)});
-          s.old.apply(runs.back());
         }
       }
     }
@@ -98,13 +97,10 @@ class trainer {
   // The dense runs and the sparse ones.
   void run(std::function<void(measurement const&)> const& done) {
     auto on = calibrated();
-    auto const time = [&](std::string name, scape::sparse_optimizer_options const& options,
-                          bool masks = true) {
+    auto const time = [&](std::string name, scape::sparse_optimizer_options const& options) {
       auto const layout = layout_of(s_.elements, comm_->size(), options.buckets);
       on.compute = s_.compute / 1e3;
-      auto m = steps(masks ? make_step(*comm_, layout, options)
-                           : make_step_without_masks(*comm_, layout, options),
-                     options.lag);
+      auto m = steps(make_step(*comm_, layout, options), options.lag);
       m.link = s_.link;
       m.hosts = comm_->size();
       m.elements = s_.elements;
@@ -118,17 +114,10 @@ class trainer {
     };
     scape::sparse_optimizer_options dense{
         .density = 1, .ramp_steps = 0, .format = scape::wire::float32};
-    if (auto const share = s_.old.compute_share; share > 0) {
-      // Step = compute + rest, and compute is to be that share of it.
-      s_.compute = time("", dense).step * share / (1 - share);
-    }
     done(time("dense fp32", dense));
     dense.format = scape::wire::bfloat16;
     done(time("dense bf16", dense));
-    for (auto const& sparse : sparse_runs(s_)) {
-      bool const masks = s_.old.gathers_masks();
-      done(time(name_of(sparse) + (masks ? "" : " without mask gather"), sparse, masks));
-    }
+    for (auto const& sparse : sparse_runs(s_)) done(time(name_of(sparse), sparse));
   }
 
  private:

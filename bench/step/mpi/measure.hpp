@@ -11,7 +11,6 @@
 
 #include <scape/comm/mpi.hpp>
 
-#include "old_flags.hpp"
 #include "results.hpp"
 
 namespace network {
@@ -26,7 +25,6 @@ struct settings {
   double compute = 0;  //!< milliseconds of a sleep that stands for forward and backward
   int steps = 8;
   double seconds = 20;  //!< of one run, after which fewer steps will do
-  old_flags old = {};
 };
 
 //! Collective. Calls done() after each run.

@@ -12,6 +12,7 @@
 #include <span>
 #include <thread>
 
+#include <scape/comm/mpi.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
@@ -39,12 +40,13 @@ void add_gradients(Optimizer& opt, scape::host_context const& ctx, scape::layout
 }
 
 //! `comm` and `layout` must outlive the result.
-template <scape::communicator C>
-[[nodiscard]] step_function make_step(C& comm, scape::layout const& layout,
-                                      scape::sparse_optimizer_options const& options) {
-  using optimizer = scape::sparse_optimizer<scape::adams, C>;
+[[nodiscard]] inline step_function make_step(scape::mpi_communicator& comm,
+                                             scape::layout const& layout,
+                                             scape::sparse_optimizer_options const& options) {
+  using optimizer = scape::sparse_optimizer<scape::adams, scape::mpi_communicator>;
   struct state {
-    state(C& c, scape::layout const& l, scape::sparse_optimizer_options const& o)
+    state(scape::mpi_communicator& c, scape::layout const& l,
+          scape::sparse_optimizer_options const& o)
         : storage(optimizer::storage_bytes(l, o)),
           scratch(optimizer::scratch_bytes(l, o)),
           opt(c, l, o, storage.bytes()) {}

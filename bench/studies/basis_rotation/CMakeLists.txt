@@ -5,4 +5,3 @@ target_link_libraries(sparse_training PUBLIC matrix_steps scape_gpt PRIVATE scap
 
 add_executable(basis_rotation basis_rotation.cpp sync_experiment.cpp)
 target_link_libraries(basis_rotation PRIVATE scape_gpt scape::core sparse_training)
-add_compat_library(basis_rotation compat.cpp matrix_steps scape::core)

@@ -12,13 +12,12 @@
 #include <string>
 #include <vector>
 
-#include "compat.hpp"
 #include "delayed_training.hpp"
 #include "rate_search.hpp"
 #include "support/chart.hpp"
-#include "support/command_line.hpp"
 #include "support/files.hpp"
 #include "support/jobs.hpp"
+#include "support/options.hpp"
 #include "support/progress.hpp"
 #include "support/table.hpp"
 #include "sync_experiment.hpp"
@@ -37,7 +36,7 @@ struct settings {
   std::uint64_t seed = 1, seeds = 3;
   int jobs = 1;
   std::filesystem::path corpus = SCAPE_EXAMPLES_CORPUS, out = "basis_rotation_out";
-  bool quick = false, fast = false, quiet = false;
+  bool quick = false, quiet = false;
   std::vector<std::string> parts = {"delay", "stashing", "budget", "sync"};
   sync_experiment sync;
   std::string wire = "float4";
@@ -272,7 +271,7 @@ std::string run_delays(settings const& s, support::corpus const& text) {
   return s.wants("delay") ? body + figure_html(steps_chart(all)) : body;
 }
 
-void run_all(settings const& s, support::command_line const& options, std::string const& command) {
+void run_all(settings const& s, std::string const& command) {
   auto const text = support::read_corpus(s.corpus, s.task.shape.context);
   auto body = run_delays(s, text);
   if (s.wants("sync")) {
@@ -280,7 +279,6 @@ void run_all(settings const& s, support::command_line const& options, std::strin
     support::write_atomically(s.out / "sync.csv", csv(table));
     fmt::print("{}\n", support::text(table));
     body += html(table);
-    body += compat::compare_bases(options, s.task, s.sync, text, s.out);
   }
   support::write_atomically(
       s.out / "report.html",
@@ -294,11 +292,11 @@ void run_all(settings const& s, support::command_line const& options, std::strin
 constexpr std::array wires = {scape::wire::float32, scape::wire::bfloat16, scape::wire::float8,
                               scape::wire::float4};
 
-void check_delays(settings const& s, support::command_line const& options) {
+void check_delays(settings const& s, CLI::App const& app) {
   auto const& t = s.task;
   if (!s.wants_delays()) {
     for (auto const* option : {"--lr-search", "--beta2", "--weight-decay", "--clip", "--horizon"}) {
-      if (!options.given(option)) continue;
+      if (app.count(option) == 0) continue;
       throw support::usage_error(
           fmt::format("{} needs delay, stashing or budget among the --parts", option));
     }
@@ -320,14 +318,14 @@ void check_delays(settings const& s, support::command_line const& options) {
 }
 
 // Gives the part sync the settings that all parts share.
-void complete_sync(settings& s, support::command_line const& options) {
+void complete_sync(settings& s, CLI::App const& app) {
   for (auto const* option :
        {"--ranks", "--sync-lr", "--sync-steps", "--density", "--wire", "--skew"}) {
-    if (s.wants("sync") || !options.given(option)) continue;
+    if (s.wants("sync") || app.count(option) == 0) continue;
     throw support::usage_error(fmt::format("{} needs sync among the --parts", option));
   }
   auto& run = s.sync.base;
-  if (!options.given("--ranks")) run.ranks = static_cast<int>(std::gcd(s.task.batch, run.ranks));
+  if (app.count("--ranks") == 0) run.ranks = static_cast<int>(std::gcd(s.task.batch, run.ranks));
   if (s.task.batch % run.ranks != 0) {
     throw support::usage_error(
         fmt::format("--batch {} is not a multiple of --ranks {}", s.task.batch, run.ranks));
@@ -353,64 +351,66 @@ int main(int argc, char** argv) {
   using support::count, support::positive, support::range;
   settings s;
   auto& t = s.task;
-  support::command_line options(
+  CLI::App app(
       "Trains a small GPT with the delayed gradients of an asynchronous pipeline, with Adam "
       "and with rotated Adam, and counts the steps to a validation loss. Then trains it "
       "data-parallel, with sparse gradients and updates.");
   std::vector<std::string> names;
   for (auto const& m : methods) names.emplace_back(m.name);
-  options.add("--quick", &s.quick,
-              "a tiny model and few steps, whatever other options say: figures of no meaning");
-  options.add("--parts", &s.parts, "experiments to run", support::one_of(s.parts));
-  options.add("--methods", &s.methods, "to compare [all; in sync adam, 2nd-bilateral and muon]",
-              support::one_of(names));
-  options.add("--stages", &s.stages, "numbers of pipeline stages, the first one for comparison");
-  options.add("--lr", &s.rates, "learning rates to try", positive());
-  options.add("--lr-search", &s.first_rates,
-              "delays: a rate, or one per --stages, to halve and double until the best is inside",
-              positive());
-  options.excludes("--lr-search", "--lr");
-  options.add("--seeds", &s.seeds, "runs at the fastest learning rate", range(1, 1000));
-  options.add("--target", &t.target, "validation loss to reach", positive());
-  options.add("--max-steps", &t.max_steps, "of a run that does not reach it", range(1, 1e9));
-  options.add("--interval", &s.interval, "steps between refreshes of a basis", count());
-  options.add("--budget-interval", &s.budget_interval,
-              "the same where refresh budgets are compared", count());
-  options.add("--warmup", &t.warmup, "steps with a rising learning rate", count());
-  options.add("--validate-every", &t.validate_every, "steps between validations", count());
-  options.add("--beta2", &t.beta2, "delays: decay of the second moment", range(0, 0.9999999));
-  options.add("--weight-decay", &t.weight_decay, "delays: decoupled weight decay", range(0, 1e6));
-  options.add("--clip", &t.clip, "delays: limit of each stage's gradient norm, 0 for none",
-              range(0, 1e30));
-  options.add("--horizon", &t.horizon,
-              "delays: the step at which a cosine ends at a tenth of the rate, 0 for none",
-              range(0, 1e9));
-  options.add("--ranks", &s.sync.base.ranks, "sync: data-parallel ranks, which share the batch",
-              range(1, 256));
-  options.add("--sync-steps", &s.sync.base.steps, "sync: steps per run", count());
-  options.add("--sync-lr", &s.sync.rates, "sync: peak learning rates to try", positive());
-  options.add("--density", &s.sync.densities, "sync: fractions of gradients and updates to send",
-              range(1e-6, 1));
-  options.add("--wire", &s.wire, "sync: their wire format",
-              support::one_of({"float32", "bfloat16", "float8", "float4"}));
-  support::add_seed_option(options, s.seed);
-  support::add_shape_options(options, t.shape);
-  options.add("--batch", &t.batch, "sequences per step", count());
-  options.add("--jobs", &s.jobs, "runs at a time", range(1, 1000));
-  options.add("--corpus", &s.corpus, "file or folder to learn from");
-  options.add("--skew", &s.sync.skew, "sync: files or folders with a kind of text for each rank");
-  options.excludes("--skew", "--corpus");
-  options.add("--out", &s.out, "output folder");
-  options.add("--quiet", &s.quiet, "no progress on stderr");
-  options.add_hidden("--fast", &s.fast);
-  compat::add_options(options);
+  app.add_flag("--quick", s.quick,
+               "a tiny model and few steps, whatever other options say: figures of no meaning");
+  app.add_option("--parts", s.parts, "experiments to run")->check(CLI::IsMember(s.parts));
+  app.add_option("--methods", s.methods, "to compare [all; in sync adam, 2nd-bilateral and muon]")
+      ->check(CLI::IsMember(names));
+  app.add_option("--stages", s.stages, "numbers of pipeline stages, the first one for comparison");
+  app.add_option("--lr", s.rates, "learning rates to try")->check(positive());
+  app.add_option(
+         "--lr-search", s.first_rates,
+         "delays: a rate, or one per --stages, to halve and double until the best is inside")
+      ->check(positive())
+      ->excludes("--lr");
+  app.add_option("--seeds", s.seeds, "runs at the fastest learning rate")->check(range(1, 1000));
+  app.add_option("--target", t.target, "validation loss to reach")->check(positive());
+  app.add_option("--max-steps", t.max_steps, "of a run that does not reach it")
+      ->check(range(1, 1e9));
+  app.add_option("--interval", s.interval, "steps between refreshes of a basis")->check(count());
+  app.add_option("--budget-interval", s.budget_interval,
+                 "the same where refresh budgets are compared")
+      ->check(count());
+  app.add_option("--warmup", t.warmup, "steps with a rising learning rate")->check(count());
+  app.add_option("--validate-every", t.validate_every, "steps between validations")->check(count());
+  app.add_option("--beta2", t.beta2, "delays: decay of the second moment")
+      ->check(range(0, 0.9999999));
+  app.add_option("--weight-decay", t.weight_decay, "delays: decoupled weight decay")
+      ->check(range(0, 1e6));
+  app.add_option("--clip", t.clip, "delays: limit of each stage's gradient norm, 0 for none")
+      ->check(range(0, 1e30));
+  app.add_option("--horizon", t.horizon,
+                 "delays: the step at which a cosine ends at a tenth of the rate, 0 for none")
+      ->check(range(0, 1e9));
+  app.add_option("--ranks", s.sync.base.ranks, "sync: data-parallel ranks, which share the batch")
+      ->check(range(1, 256));
+  app.add_option("--sync-steps", s.sync.base.steps, "sync: steps per run")->check(count());
+  app.add_option("--sync-lr", s.sync.rates, "sync: peak learning rates to try")->check(positive());
+  app.add_option("--density", s.sync.densities, "sync: fractions of gradients and updates to send")
+      ->check(range(1e-6, 1));
+  app.add_option("--wire", s.wire, "sync: their wire format")
+      ->check(CLI::IsMember({"float32", "bfloat16", "float8", "float4"}));
+  support::add_seed_option(app, s.seed);
+  support::add_shape_options(app, t.shape);
+  app.add_option("--batch", t.batch, "sequences per step")->check(count());
+  app.add_option("--jobs", s.jobs, "runs at a time")->check(range(1, 1000));
+  app.add_option("--corpus", s.corpus, "file or folder to learn from");
+  app.add_option("--skew", s.sync.skew, "sync: files or folders with a kind of text for each rank")
+      ->excludes("--corpus");
+  app.add_option("--out", s.out, "output folder");
+  app.add_flag("--quiet", s.quiet, "no progress on stderr");
   return support::run_program("basis_rotation", [&] {
-    options.parse(argc, argv);
-    compat::rename_methods(s.methods);
+    support::parse(app, argc, argv);
     if (s.quick) {
       t.shape = {.layers = 2, .width = 16, .heads = 2, .context = 16, .tied = false};
       t.batch = 4;
-      if (!options.given("--warmup")) t.warmup = 5;
+      if (app.count("--warmup") == 0) t.warmup = 5;
       t.target = 3.6;
       t.max_steps = 60;
       t.validation_rows = 16;
@@ -418,17 +418,12 @@ int main(int argc, char** argv) {
       s.rates = {0.01, 0.02};
       s.seeds = 2;
       s.sync.base.validation_rows = 16;
-      if (!options.given("--sync-steps")) s.sync.base.steps = 20;
+      if (app.count("--sync-steps") == 0) s.sync.base.steps = 20;
     }
     support::check(t.shape);
-    complete_sync(s, options);
-    check_delays(s, options);
-    if (s.fast) {
-      fmt::print(stderr,
-                 "basis_rotation: --fast is deprecated. This run uses the default kernels, which "
-                 "have the same formulas, round differently and take 2 to 3 times as long.\n");
-    }
-    run_all(s, options, support::command_of(argc, argv));
+    complete_sync(s, app);
+    check_delays(s, app);
+    run_all(s, support::command_of(argc, argv));
     return 0;
   });
 }

@@ -5,4 +5,3 @@ target_link_libraries(stage_optimizer PUBLIC matrix_steps scape_gpt PRIVATE scap
 
 add_executable(paci paci.cpp)
 target_link_libraries(paci PRIVATE scape_gpt scape::core stage_optimizer)
-add_compat_library(paci compat.cpp train_gpt_compat scape::core)

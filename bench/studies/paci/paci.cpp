@@ -20,13 +20,12 @@
 #include <utility>
 #include <vector>
 
-#include "compat.hpp"
 #include "gpt_stage.hpp"
 #include "paci/paci.hpp"
 #include "settings.hpp"
 #include "support/chart.hpp"
-#include "support/command_line.hpp"
 #include "support/files.hpp"
+#include "support/options.hpp"
 #include "support/progress.hpp"
 #include "support/table.hpp"
 
@@ -59,8 +58,6 @@ struct run_result {
   struct run run;
   std::vector<stage_report> stages = {};  // of all replicas
   std::vector<point> losses = {};         // of the first replica: seconds and mean of a step
-  double begin = 0;                       // on this rank's steady clock
-  std::vector<point> validation = {};     // of an old command, in place of means()
 };
 
 // Rank r of `world` is stage r % stages of replica r / stages; `replicas` connects those of its
@@ -72,10 +69,10 @@ struct place {
   stage_links<Comm> links;
 };
 
-// Collective: `steps` steps of this rank's stage, and the reports of all stages.
-template <class Comm, class Model>
-run_result run_pipeline(place<Comm>& at, settings const& s, run const& r, std::int64_t steps,
-                        Model& model) {
+// Collective: the steps of this rank's stage, and the reports of all stages.
+template <class Comm>
+run_result run_pipeline(place<Comm>& at, settings const& s, run const& r, gpt_stage<Comm>& model) {
+  auto const steps = s.training.steps;
   auto& world = at.world;
   int const stage = world.rank() % s.stages;
   scape::host_context const ctx;
@@ -104,8 +101,7 @@ run_result run_pipeline(place<Comm>& at, settings const& s, run const& r, std::i
   own.weights_hash = support::fnv1a(std::as_bytes(std::span(model.weights())));
 
   // The last stage has the losses.
-  run_result result{
-      .run = r, .stages = scape::gather(ctx, world, own), .losses = losses, .begin = begin};
+  run_result result{.run = r, .stages = scape::gather(ctx, world, own), .losses = losses};
   std::vector<std::int64_t> counts(static_cast<std::size_t>(world.size()));
   auto const bytes = std::as_writable_bytes(std::span(result.losses));
   counts[static_cast<std::size_t>(s.stages) - 1] = std::ssize(bytes);
@@ -125,20 +121,13 @@ run_result train(place<Comm>& at, settings const& s, run const& r, support::corp
     t.forward_ms *= s.slower[static_cast<std::size_t>(stage)];
     t.backward_ms *= s.slower[static_cast<std::size_t>(stage)];
   }
-  if (s.compat.old_command) {
-    auto const old = compat::make_stage(s, t, text, r.window, at.world, at.replicas);
-    auto result = run_pipeline(at, s, r, s.compat.micro_batches / r.window, *old);
-    result.validation = old->validation(result.begin);
-    return result;
-  }
   gpt_stage<Comm> model(t, text, s.stages, stage, r.window, at.replicas);
-  return run_pipeline(at, s, r, t.steps, model);
+  return run_pipeline(at, s, r, model);
 }
 
 // The mean training loss of the tenth of a run that ends at each of its steps. Nothing is learned
 // from twice but by chance, so that it says what a held-out loss would.
 std::vector<point> means(run_result const& r) {
-  if (!r.validation.empty()) return r.validation;
   auto const width = std::max<std::size_t>(1, r.losses.size() / 10);
   std::vector<point> result;
   double sum = 0;
@@ -259,7 +248,7 @@ std::string timeline_html(settings const& s, run_result const& r, double seconds
 
 void write_report(settings const& s, std::vector<run_result> const& all,
                   std::string const& command) {
-  auto const table = compat::adapted(s, make_table(s, all));
+  auto const table = make_table(s, all);
   support::chart loss{.title = "Loss by time",
                       .x_label = "seconds",
                       .y_label = "nats per byte",
@@ -277,12 +266,11 @@ void write_report(settings const& s, std::vector<run_result> const& all,
     loss.curves.push_back({r.run.name(), loss.curves.size(), support::smooth(r.losses)});
     timelines += timeline_html(s, r, shown);
   }
-  auto const figure = compat::has_losses(s) ? figure_html(loss) : "";
   fmt::print("{}\n", text(table));
   support::write_atomically(s.out / "report.html",
                             html(support::page{.program = "paci",
                                                .heading = "Pipelines with and without a flush",
-                                               .body = html(table) + figure + timelines,
+                                               .body = html(table) + figure_html(loss) + timelines,
                                                .command = command}));
   fmt::print("Report: {}\n", (s.out / "report.html").string());
 }
@@ -300,12 +288,10 @@ void train_all(place<Comm> at, settings const& s, support::corpus const& text,
   std::vector<run_result> results;
   for (auto const& r : runs) {
     results.push_back(train(at, s, r, text));
-    auto status = fmt::format("{}, seed {}", r.name(), r.seed);
-    if (compat::has_losses(s))
-      status += fmt::format(": loss {:.4f}", means(results.back()).back().y);
-    progress.update(std::ssize(results), status);
+    progress.update(std::ssize(results), fmt::format("{}, seed {}: loss {:.4f}", r.name(), r.seed,
+                                                     means(results.back()).back().y));
     if (at.world.rank() > 0) continue;
-    support::write_atomically(s.out / "summary.csv", csv(compat::adapted(s, make_csv(s, results))));
+    support::write_atomically(s.out / "summary.csv", csv(make_csv(s, results)));
   }
   if (at.world.rank() == 0) write_report(s, results, command);
 }
@@ -345,10 +331,10 @@ void select_schedule(settings& s, bool windows_given) {
   if (s.schedule == "paci" && !windows_given) std::erase(s.windows, 1);
 }
 
-void select_refreshes(settings& s, support::command_line const& options) {
+void select_refreshes(settings& s, CLI::App const& app) {
   bool const rotates = s.training.optimizer.ends_with("lateral");
   for (auto const* option : {"--interval", "--budget"}) {
-    if (rotates || !options.given(option)) continue;
+    if (rotates || app.count(option) == 0) continue;
     throw support::usage_error(fmt::format("{} needs a rotated Adam as the --optimizer", option));
   }
   if (s.budget == "stage-aware") s.training.budget = scape::refresh_budget::stage_aware;
@@ -362,12 +348,11 @@ void check(settings const& s) {
     throw support::usage_error("--slower has more factors than there are stages");
   }
   support::check(s.training.shape);
-  if (compat::has_losses(s) && s.stages > s.training.shape.layers + 2) {
+  if (s.stages > s.training.shape.layers + 2) {
     throw support::usage_error(fmt::format("--stages is {}; {} blocks, embedding and head are {}",
                                            s.stages, s.training.shape.layers,
                                            s.training.shape.layers + 2));
   }
-  if (s.compat.old_command) return compat::check(s);
   for (auto const* windows : {&s.windows, &s.flush_windows}) {
     for (auto const window : *windows) {
       if (std::ranges::count(*windows, window) > 1) {
@@ -384,73 +369,74 @@ void check(settings const& s) {
 }  // namespace
 
 int main(int argc, char** argv) {
-  using support::count, support::one_of, support::positive, support::range;
+  using support::count, support::positive, support::range;
   settings s{.corpus = SCAPE_EXAMPLES_CORPUS};
   auto& t = s.training;
-  support::command_line options(
+  CLI::App app(
       "Trains a small GPT cut into pipeline stages, threads or processes over MPI: with a flush, "
       "and asynchronously as PACI does. All runs have the same batch per optimizer step.");
-  options.add(
-      "--quick", &s.quick,
+  app.add_flag(
+      "--quick", s.quick,
       "four stages of a tiny model and few steps, whatever other options say: figures of no "
       "meaning");
-  options.add("--window", &s.windows, "micro-batches per step, asynchronously; a run for each",
-              count());
-  options.add("--flush-window", &s.flush_windows,
-              "micro-batches per step, with a flush; a run for each", count());
-  options.add("--comm", &s.comm, "what the stages are; mpi where mpirun started several processes",
-              one_of({"threads", "mpi"}));
-  options.add("--stages", &s.stages, "of the pipeline", range(1, 256));
-  options.add("--replicas", &s.replicas, "data-parallel replicas of it", range(1, 256));
-  options.add("--seeds", &s.seeds, "repeat with so many seeds", range(1, 1000));
-  options.add("--steps", &t.steps, "optimizer steps per run", count());
-  options.add("--batch", &t.batch, "sequences per step and replica", count());
-  options.add("--forward-ms", &t.forward_ms, "minimum time of a stage's forward, per sequence",
-              range(0, 1e6));
-  options.add("--backward-ms", &t.backward_ms, "minimum time of its backward, per sequence",
-              range(0, 1e6));
-  options.add("--density", &t.density, "share of the parameters that replicas send per step",
-              range(1e-6, 1));
-  options.add("--lr", &t.lr, "peak learning rate", positive());
-  options.add("--optimizer", &t.optimizer,
-              "of every stage: AdamW, a variant of rotated Adam, or Muon",
-              one_of({"adamw", "1st-unilateral", "1st-bilateral", "2nd-unilateral", "2nd-bilateral",
-                      "muon"}));
-  options.add("--damping", &t.damping, "directions that AdamW damps per matrix, such as 8",
-              range(0, 32));
-  options.add("--interval", &t.refresh_interval, "steps between rotated Adam's refreshes", count());
-  options.add("--budget", &s.budget,
-              "of these refreshes: equal, or in proportion to a stage's drift",
-              one_of({"uniform", "stage-aware"}));
-  options.add("--schedule", &s.schedule,
-              "flush (1F1B), async (a step per micro-batch), paci, or all of them",
-              one_of({"flush", "async", "paci", "compare"}));
-  options.add("--slower", &s.slower, "factors of the first stages' minimum times",
-              range(0.01, 100));
-  options.add("--target", &s.target,
-              "training loss whose time is reported [the worst final one of flush and paci]",
-              positive());
-  support::add_seed_option(options, s.seed);
-  support::add_adam_options(options, t);
-  support::add_shape_options(options, t.shape);
-  options.add("--corpus", &s.corpus, "file or folder to learn from");
-  options.add("--out", &s.out, "output folder");
-  options.add("--quiet", &s.quiet, "no progress on stderr");
-  compat::add_options(options, s);
+  app.add_option("--window", s.windows, "micro-batches per step, asynchronously; a run for each")
+      ->check(count());
+  app.add_option("--flush-window", s.flush_windows,
+                 "micro-batches per step, with a flush; a run for each")
+      ->check(count());
+  app.add_option("--comm", s.comm,
+                 "what the stages are; mpi where mpirun started several processes")
+      ->check(CLI::IsMember({"threads", "mpi"}));
+  app.add_option("--stages", s.stages, "of the pipeline")->check(range(1, 256));
+  app.add_option("--replicas", s.replicas, "data-parallel replicas of it")->check(range(1, 256));
+  app.add_option("--seeds", s.seeds, "repeat with so many seeds")->check(range(1, 1000));
+  app.add_option("--steps", t.steps, "optimizer steps per run")->check(count());
+  app.add_option("--batch", t.batch, "sequences per step and replica")->check(count());
+  app.add_option("--forward-ms", t.forward_ms, "minimum time of a stage's forward, per sequence")
+      ->check(range(0, 1e6));
+  app.add_option("--backward-ms", t.backward_ms, "minimum time of its backward, per sequence")
+      ->check(range(0, 1e6));
+  app.add_option("--density", t.density, "share of the parameters that replicas send per step")
+      ->check(range(1e-6, 1));
+  app.add_option("--lr", t.lr, "peak learning rate")->check(positive());
+  app.add_option("--optimizer", t.optimizer,
+                 "of every stage: AdamW, a variant of rotated Adam, or Muon")
+      ->check(CLI::IsMember(
+          {"adamw", "1st-unilateral", "1st-bilateral", "2nd-unilateral", "2nd-bilateral", "muon"}));
+  app.add_option("--damping", t.damping, "directions that AdamW damps per matrix, such as 8")
+      ->check(range(0, 32));
+  app.add_option("--interval", t.refresh_interval, "steps between rotated Adam's refreshes")
+      ->check(count());
+  app.add_option("--budget", s.budget,
+                 "of these refreshes: equal, or in proportion to a stage's drift")
+      ->check(CLI::IsMember({"uniform", "stage-aware"}));
+  app.add_option("--schedule", s.schedule,
+                 "flush (1F1B), async (a step per micro-batch), paci, or all of them")
+      ->check(CLI::IsMember({"flush", "async", "paci", "compare"}));
+  app.add_option("--slower", s.slower, "factors of the first stages' minimum times")
+      ->check(range(0.01, 100));
+  app.add_option("--target", s.target,
+                 "training loss whose time is reported [the worst final one of flush and paci]")
+      ->check(positive());
+  support::add_seed_option(app, s.seed);
+  support::add_adam_options(app, t);
+  support::add_shape_options(app, t.shape);
+  app.add_option("--corpus", s.corpus, "file or folder to learn from");
+  app.add_option("--out", s.out, "output folder");
+  app.add_flag("--quiet", s.quiet, "no progress on stderr");
 #ifdef SCAPE_EXAMPLES_MPI
   std::optional<scape::mpi_environment> mpi;  // ends after run_program has told what was wrong
 #endif
   return support::run_program("paci", [&] {
-    options.parse(argc, argv);
-    compat::apply(options, s);
+    support::parse(app, argc, argv);
     if (s.quick) {
       t.shape = {.layers = 2, .width = 16, .heads = 2, .context = 16, .tied = false};
       t.steps = 40;
       t.forward_ms = t.backward_ms = 0.01;
       s.stages = 4;
     }
-    select_schedule(s, options.given("--window"));
-    select_refreshes(s, options);
+    select_schedule(s, app.count("--window") > 0);
+    select_refreshes(s, app);
     check(s);
     auto const text = support::read_corpus(s.corpus, t.shape.context);
     auto const command = support::command_of(argc, argv);

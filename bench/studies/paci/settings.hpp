@@ -10,7 +10,7 @@
 #include <string>
 #include <vector>
 
-#include "support/command_line.hpp"
+#include "support/program.hpp"
 #include "training.hpp"
 
 namespace paci {
@@ -26,14 +26,6 @@ struct settings {
   std::uint64_t seed = 1, seeds = 1;
   std::filesystem::path corpus = {}, out = "paci_out";
   bool quick = false, quiet = false;
-
-  //! See compat.hpp.
-  struct {
-    bool old_command = false;
-    std::int64_t micro_batches = 3200;  // per replica and run
-    std::string workload = "gpt";
-    double jitter = 0;  // a pass takes 1 - jitter to 1 + jitter of its time
-  } compat = {};
 };
 
 }  // namespace paci

@@ -45,12 +45,4 @@ if(TARGET basis_rotation_nccl)
   set_tests_properties(basis_rotation_nccl PROPERTIES
     LABELS "nccl;example" TIMEOUT 600 SKIP_RETURN_CODE 77)
 endif()
-# Compiles the optimizers of release 0.2a for the host and for CUDA, which takes minutes.
-if(TARGET train_gpt_cuda AND (SCAPE_TEST_ALL OR NOT DEFINED SCAPE_TEST_ALL))
-  add_dependencies(cuda_tests train_gpt)
-  add_test(NAME train_gpt_cuda
-           COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/train_gpt_cuda.sh $<TARGET_FILE:train_gpt>)
-  set_tests_properties(train_gpt_cuda PROPERTIES
-    LABELS "nccl;example" TIMEOUT 600 SKIP_RETURN_CODE 77)
-endif()
 include(paci.cmake)

@@ -45,10 +45,9 @@ else
   refuse 2 '--size requires --id-file' --size 2 --rank 0
   refuse 2 '--id-file requires --rank' --size 2 --id-file id
   refuse 2 'not less than --size' --rank 2 --size 2 --id-file id
-  refuse 2 '--threads excludes' --threads --rank 0 --size 2 --id-file id
 fi
 
-if [ "$ranks" = threads ]; then train eager --threads; else train eager; fi
+train eager
 train graph --graph 2> stderr
 cat stderr >&2
 if [ "$ranks" = threads ] && ! grep -q '^1 GPU,' graph; then

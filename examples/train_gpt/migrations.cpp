@@ -1,12 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-#pragma once
+#include "train_gpt/migrations.hpp"
 
-//! @file
-//! Reads the file "<run>-seed<n>.checkpoint" in which 0.2a's train_gpt kept a whole run.
+#include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <cstdint>
 #include <cstring>
+#include <exception>
 #include <filesystem>
 #include <limits>
 #include <span>
@@ -14,17 +15,18 @@
 #include <stdexcept>
 #include <string>
 #include <string_view>
+#include <utility>
 #include <vector>
 
 #include "support/corpus.hpp"
 #include "support/files.hpp"
-#include "train_gpt/optimizer.hpp"
-#include "train_gpt/report.hpp"
 
-namespace train_gpt {
+namespace train_gpt::migrations {
+namespace {
 
-//! The magic; settings, step, weights, each rank's optimizer state, training curve, validation
-//! losses and phase times, every array after its 64-bit length; an FNV-1a hash of the whole.
+//! The file in which release 0.2a kept a whole run: the magic; settings, step, weights, each rank's
+//! optimizer state, training curve, validation losses and phase times, every array after its 64-bit
+//! length; an FNV-1a hash of the whole.
 //! All members throw std::runtime_error or scape::checkpoint_error for a file that cannot be used.
 class old_checkpoint {
  public:
@@ -115,4 +117,80 @@ class old_checkpoint {
   std::vector<step_record> curve_;
 };
 
-}  // namespace train_gpt
+// Release 0.2a named a sparse run by its sparsity in percent.
+std::filesystem::path old_checkpoint_path(settings const& s, run const& r) {
+  auto name = r.optimizer;
+  if (name.starts_with("scape")) {
+    name += fmt::format("-{:g}{}", std::round((1 - r.sync.density) * 1e8) / 1e6,
+                        r.name.ends_with("-literal") ? "-literal" : "");
+  }
+  return s.out / fmt::format("{}-seed{}.checkpoint", name, r.seed);
+}
+
+bool has_begun(settings const& s, run const& r) {
+  return std::filesystem::exists(old_checkpoint_path(s, r)) ||
+         std::filesystem::exists(checkpoint_folder(s, r));
+}
+
+// Whether the run has checkpoints, none of which has a section for damping.
+bool is_undamped(settings const& s, run const& r) {
+  // A checkpoint stores each section's name after its length; see docs/formats.md.
+  constexpr std::string_view section("\7\0\0\0\0\0\0\0damping", 15);
+  auto const folder = checkpoint_folder(s, r);
+  bool has_checkpoint = std::filesystem::exists(old_checkpoint_path(s, r));
+  if (!std::filesystem::is_directory(folder)) return has_checkpoint;
+  for (auto const& file : std::filesystem::directory_iterator(folder)) {
+    if (!file.is_regular_file() || file.path().extension() != ".scape") continue;
+    if (support::read_file(file.path()).find(section) != std::string::npos) return false;
+    has_checkpoint = true;
+  }
+  return has_checkpoint;
+}
+
+// Whether the run's curve is sparse in its first step.
+bool lacks_warm_up(settings const& s, run const& r) {
+  auto const curve = checkpoint_folder(s, r) += ".csv";
+  if (!std::filesystem::exists(curve)) return false;
+  auto const first = read_curve(curve, 1);
+  return !first.empty() && first[0].sync.density < 0.5;
+}
+
+}  // namespace
+
+std::optional<int> damping_of_demo(settings const& s) {
+  auto const r = make_run(s, "scape-adamw", 0.1, s.seed);
+  if (is_undamped(s, r)) return 0;
+  if (s.suite == "quick" && lacks_warm_up(s, r)) return 8;
+  return std::nullopt;
+}
+
+void add_literal_runs(settings const& s, std::vector<run>& runs) {
+  if (s.optimizer.empty() && s.suite != "quality") return;
+  for (auto const& r : std::exchange(runs, {})) {
+    auto literal = r;
+    literal.name += "-literal";
+    literal.lr = s.lr.value_or(4e-3);
+    bool const stored = r.optimizer.starts_with("scape") && has_begun(s, literal);
+    if (!stored || s.optimizer.empty() || has_begun(s, r)) runs.push_back(r);
+    if (stored) runs.push_back(literal);
+  }
+}
+
+std::vector<step_record> resume(rank_optimizer& optimizer, std::span<float> weights,
+                                settings const& s, run const& r) {
+  auto const path = old_checkpoint_path(s, r);
+  if (!std::filesystem::exists(path)) return {};
+  try {
+    old_checkpoint const old(path);
+    old.expect_settings(
+        fmt::format("lr={}\nlag={}\nbatch={}\nsteps={}\nwarmup={}\nbeta1={}\nbeta2={}\n"
+                    "weight-decay={}\nclip={}\nlayers={}\nwidth={}\nheads={}\ncontext={}\n",
+                    r.lr, s.sync.lag, s.batch, s.steps, s.warmup, s.beta1, s.beta2, s.weight_decay,
+                    s.clip, s.shape.layers, s.shape.width, s.shape.heads, s.shape.context));
+    return old.restore(optimizer, weights);
+  } catch (std::exception const& e) {
+    throw support::usage_error(fmt::format("cannot resume from '{}': {}", path.string(), e.what()));
+  }
+}
+
+}  // namespace train_gpt::migrations

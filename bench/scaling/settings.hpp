@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! What the program is asked to predict, and what a model answers.
+//! What the program is asked to predict, and what the model answers.
 
 #include <cstdint>
 #include <filesystem>
@@ -10,7 +10,6 @@
 #include <vector>
 
 #include "cost_model.hpp"
-#include "support/table.hpp"
 
 namespace scaling {
 
@@ -28,7 +27,6 @@ struct settings {
   int lag = 1, buckets = 0, delay = 0, damping = 0;
   scape::layout_options shape = {};
   bool flat = false;
-  scape::wire format = scape::wire::float4;  // of the sparse runs
   // compute is that of the whole batch on one rank
   machine on = {
       .gradient_bytes = 2, .second_moment = true, .kernel_efficiency = 0.6, .nccl_contention = 0.4};
@@ -40,13 +38,6 @@ struct settings {
 struct run {
   std::string label;
   std::vector<step_prediction> steps;
-};
-
-struct prediction {
-  std::vector<std::string> notes = {};
-  std::vector<support::table> tables = {};  //!< besides those of the runs
-  std::vector<assumption> assumptions = {};
-  std::vector<run> runs = {};  //!< the first is the dense one that speedups refer to
 };
 
 //! Doubling from `from` to `to`, and `to` itself.

@@ -70,7 +70,7 @@ struct machine {
   }
   //! Like pass(), for a kernel of damping, which its bytes or its instructions bound.
   [[nodiscard]] double damped_pass(double bytes, double instructions, int directions) const {
-    auto const all = instructions * std::ceil(directions / counted_directions);
+    auto const all = instructions * std::ceil(std::max(directions, 0) / counted_directions);
     return std::max(pass(bytes), 1e3 * all / (instruction_rate * kernel_efficiency));
   }
   //! Likewise for adding `n` gradients of `bytes` each to the residual; `directions` may be 0.
@@ -79,7 +79,7 @@ struct machine {
   }
   //! The mean latency per step of the bases' all-gathers. Their bytes count among the mask's.
   [[nodiscard]] double basis_trips(network_cost const& over, int ranks, int directions) const {
-    return directions == 0 ? 0 : further_gather(over, ranks) * basis_gathers / basis_period;
+    return directions <= 0 ? 0 : further_gather(over, ranks) * basis_gathers / basis_period;
   }
   //! Milliseconds that an empty all-gather adds to one before it. Through the host, both are in
   //! flight together.
@@ -194,7 +194,8 @@ struct step_prediction {
   auto const n = static_cast<double>(layout.size());
   auto const shard = static_cast<double>(layout.shard_size(0));
   if (n > 0) p.density = static_cast<double>(plan.total()) / n;
-  p.bytes.mask += std::llround(o.damping * (n - shard) / on.matrix_rows / basis_period);
+  p.bytes.mask +=
+      std::llround(std::max(o.damping, 0) * (n - shard) / on.matrix_rows / basis_period);
 
   auto const touched = [&](double elements) {
     return touched_sectors(p.density, elements, layout.block_length());

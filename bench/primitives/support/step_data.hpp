@@ -172,11 +172,9 @@ class step_data {
         .ranges = ranges_.data(),
         .groups = groups_.data(),
         .own = {m_.data(), v, age_.data(), keeps_weights() ? w_.data() : nullptr},
-        .gradient = gradient_.data() + layout_.begin(1),
         .weights = weights_.data() + layout_.begin(1)};
     auto* const message = buffers_.gathered.last(buffers_.own.size()).data();
-    update_shard<Rule>(op, ctx, own, job,
-                                        detail::encoded_values{received, format_, message});
+    update_shard<Rule>(op, ctx, own, job, detail::encoded_values{received, format_, message});
   }
   [[nodiscard]] bool keeps_weights() const noexcept { return format_ != wire::float32; }
   layout layout_;

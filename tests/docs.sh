@@ -68,7 +68,7 @@ commands=$(cat $manual | sed -n '/^```sh/,/^```/p' | sed -e :a -e '/\\$/N; s/\\\
 check_options() { # <program> <folder with its sources>
   for option in $(printf '%s\n' "$commands" | sed -n "s/#.*//; s/.*\/$1 //p" |
     grep -o -e '--[a-z][a-z0-9-]*' | sort -u); do
-    grep -rq -e "\"$option\"" "$2" examples/support/command_line.hpp || complain "$1 has no $option"
+    grep -rq -e "\"$option\"" "$2" examples/support/options.hpp || complain "$1 has no $option"
   done
 }
 for program in train_gpt nccl_multi_gpu; do check_options $program examples/$program; done

@@ -112,7 +112,7 @@ def check_built_program(word: str, arguments: list[str]) -> Iterator[str]:
         if OUTPUT_FOLDERS.get(folder, folder) != program.parent:
             yield f"no target builds {word}"
         else:
-            own = [*folder.iterdir(), ROOT / "examples/support/command_line.hpp"]
+            own = [*folder.iterdir(), ROOT / "examples/support/options.hpp"]
             yield from missing_flags(program.name, arguments, sources(own))
 
 

@@ -59,7 +59,7 @@ RUNS_CODE = re.compile(
 )
 HARMLESS = re.compile(r"pickle(\.(dumps?|\w+Error))?")
 WEIGHTS_ONLY = "torch.load(weights_only=True)"
-# What a peer sends goes through _comm/plain.py, since weights_only has gaps before torch 2.6.
+# What a peer sends goes through _comm/plain.py.
 MAY_LOAD = {
     "scape._comm.plain": [WEIGHTS_ONLY],
     # Files of checkpoints.
@@ -70,7 +70,7 @@ MAY_LOAD = {
     # The caller's functions go to its own child processes, through a folder that only it can open.
     "scape._compare.processes": ["cloudpickle", "cloudpickle.dumps"],
     "scape._compare.rank": ["pickle.loads"],
-    "scape.integrations.torchft._copies": [WEIGHTS_ONLY, "torch.load"],
+    "scape.integrations.torchft._copies": ["torch.load"],
 }
 
 

@@ -12,11 +12,7 @@ from combination_table import expect_a_case_per_row, refusals
 from reference import flat, loss
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-
-try:
-    from torch.distributed.fsdp import fully_shard
-except ImportError:
-    pytest.skip("needs torch 2.6", allow_module_level=True)
+from torch.distributed.fsdp import fully_shard
 
 pytestmark = pytest.mark.gloo_only("the refusals do not depend on the device")
 

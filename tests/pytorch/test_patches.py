@@ -61,10 +61,6 @@ CASES = {
 
 @pytest.fixture(params=Patch, ids=lambda patch: patch.name)
 def patch(request):
-    if request.param is Patch.CLIP and torch.__version__ < "2.6":
-        pytest.skip("needs torch 2.6")
-    if request.param is Patch.ASYNC_SAVE and torch.__version__ < "2.7":
-        pytest.skip("needs torch 2.7")
     return request.param
 
 
@@ -97,14 +93,3 @@ def test_a_missing_target_warns_once(patch, request):
     missing = mock.patch("pkgutil.resolve_name", side_effect=AttributeError)
     with missing, one_warning(*patch.value), patches.replaced(patch, None):
         assert not patches.wrap(patch, lambda: None)
-
-
-def test_an_older_torch_gets_no_warning(monkeypatch):
-    monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.4.1"))
-    monkeypatch.delattr(torch.nn.utils.clip_grad, "_clip_grads_with_norm_", raising=False)
-    monkeypatch.setattr(dist, "ProcessGroup", object)
-    monkeypatch.setattr(dist.distributed_c10d, "_shutdown_backend", id, raising=False)
-    find = patches.find.__wrapped__
-    with no_warning():
-        assert find(Patch.CLIP) is None
-        assert find(Patch.SHUTDOWN) == (dist.distributed_c10d, "_shutdown_backend")

@@ -1,10 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What ranks receive from each other is data, and is never unpickled."""
+"""What ranks receive from each other is data, and is never unpickled freely."""
 
 import enum
 import io
 import json
 import pickle
+import tarfile
 from fractions import Fraction
 
 import numpy as np
@@ -37,38 +38,44 @@ def test_values_keep_their_types():
 @pytest.mark.parametrize(
     "node",
     [
-        ["scape", "builtins", "print"],
-        ["scape", "scape._comm.tcp", "Path", "a"],
-        ["scape", "scape._comm.tcp", "host_settings"],
-        ["scape", "scape._comm.lifeline", "Lifeline"],
-        ["scape", "scape._comm.journal", "Started", 1],
-        ["scape", "this", "s"],
+        ["record", "builtins", "print", []],
+        ["record", "scape._comm.tcp", "Path", ["a"]],
+        ["record", "scape._comm.tcp", "host_settings", []],
+        ["record", "scape._comm.lifeline", "Lifeline", []],
+        ["record", "scape._comm.journal", "Started", [1]],
+        ["record", "this", "s", []],
         ["error", "print", "a"],
         ["error", "SystemExit", "a"],
         ["dtype", "load"],
-        ["numpy", "O", ["bytes", 0, 8]],
-        ["tensor", ["dtype", "uint8"], ["tuple", 9], ["bytes", 0, 8]],
-        ["bytes", 0, 9],
+        ["numpy", "12345678", "O", None],
+        ["tensor", 1],
+        ["bytes", 9],
+        ["object", "00"],
         [],
     ],
     ids=str,
 )
 def test_a_message_names_only_records(node):
-    text = json.dumps(node).encode()
     with pytest.raises(ValueError, match="cannot be read"):
-        plain.decode(len(text).to_bytes(8, "little") + text + bytes(8))
+        plain.decode(plain.save_tensors((json.dumps(node), [torch.ones(1)])))
 
 
-def test_other_formats_are_refused():
-    with pytest.raises(ValueError, match="cannot be read"):
-        plain.decode(pickle.dumps(VALUES[0]))
-    torch.save(torch.ones(1), legacy := io.BytesIO(), _use_new_zipfile_serialization=False)
+@pytest.mark.filterwarnings("ignore:.*TorchScript")
+def test_other_bytes_are_refused():
     writer = torch.PyTorchFileWriter(script := io.BytesIO())
     writer.write_record("constants.pkl", "a", 1)
     writer.write_end_of_file()
-    for file in legacy, script:
+    with tarfile.open(fileobj=(tar := io.BytesIO()), mode="w") as archive:
+        archive.addfile(tarfile.TarInfo("pickle"))
+    whole, of_class = plain.encode(VALUES), plain.save_tensors(("0", [Fraction(1, 3)]))
+    files = [b"", whole[: len(whole) // 2], pickle.dumps(VALUES[0], 2), of_class]
+    files += [script.getvalue(), tar.getvalue()]
+    for file in files:
         with pytest.raises(ValueError, match="no archive of tensors"):
-            plain.load_tensors(file.getvalue())
+            plain.load_tensors(file)
+    for file in *files, *map(plain.save_tensors, [None, ("[", []), (0, []), ("0", [0])]):
+        with pytest.raises(ValueError, match="cannot be read"):
+            plain.decode(file)
 
 
 def exchange(has_mailbox):

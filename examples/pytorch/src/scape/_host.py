@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ._comm import plain as plain
 from ._comm import standalone
 from ._comm.collectives import maximum_over as maximum_over
 from ._comm.collectives import objects_of as objects_of
@@ -233,7 +234,7 @@ def stop_taking_gradients(optimizer: SparseOptimizer) -> None:
 def synced_name(optimizer: SparseOptimizer, tensor: torch.Tensor) -> str | None:
     """The name of a parameter whose gradient the optimizer sends, or None for any other tensor."""
     synced = (p for each in optimizer._replica.parameter_sets for p in each.parameters)
-    return next((p.name for p in synced if p.tensor is tensor and not p.placeholder), None)
+    return next((p.name for p in synced if p.tensor is tensor), None)
 
 
 class NormEstimate:

@@ -76,7 +76,7 @@ class Rendezvous:
             how: dict[str, Any] = {"is_master": True, "wait_for_workers": False}
             if addresses.is_loopback(host):
                 how["master_listen_fd"] = addresses.listen_on(host, port).detach()
-                how["use_libuv"] = False  # in torch 2.4, libuv cannot adopt an open socket
+                how["use_libuv"] = False  # in torch 2.7, libuv cannot adopt an open socket
             self.store = self.connect(**how)
         else:
             _wait_for_master((host, port), self.timeout)

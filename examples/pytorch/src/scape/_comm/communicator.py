@@ -460,11 +460,6 @@ class Communicator:
 
         return finish
 
-    @property
-    def staging(self) -> torch.Tensor:
-        """The first of `stagings`, under the name that release 0.4 has."""
-        return self.stagings[0]
-
     def _padded_all_gather(
         self, own: torch.Tensor, result: torch.Tensor, counts: Sequence[int]
     ) -> Waiter:
@@ -530,7 +525,7 @@ class Communicator:
         whole = tensor.detach().contiguous()
         if self.seals and self.rank != source and tensor.is_contiguous():
             whole = whole.clone()
-        real = torch.view_as_real(whole) if whole.is_complex() else whole  # for gloo in torch 2.4
+        real = torch.view_as_real(whole) if whole.is_complex() else whole  # for gloo in torch 2.7
         self.run(dist.broadcast, real, self.global_rank(source))
         self.confirm(on_host=True)
         tensor.detach().copy_(whole)

@@ -117,14 +117,14 @@ def abort_together(backends: Iterable[Any]) -> None:
             if access.starting.acquire(timeout=START_SECONDS):
                 access.starting.release()
         if len(living) < 2 or not all(c10d.is_nccl2(type(backend)) for backend in living):
-            run_together([partial(c10d.abort_backend, backend) for backend in living])
+            run_together([backend.abort for backend in living])
             return
         # Backends that were split from one parent share a mutex, so threads would abort them one at
         # a time. An NCCL group call aborts them concurrently.
         _nccl().ncclGroupStart()
         held.callback(_nccl().ncclGroupEnd)
         for backend in living:
-            c10d.abort_backend(backend)
+            backend.abort()
 
 
 def run_together(aborts: Sequence[Callable[[], None]]) -> None:

@@ -1,9 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Serializes messages between ranks without pickle, so that decoding one cannot run code.
+"""Serializes values for other ranks, so that reading them cannot run code.
 
-A message is the length of a JSON text, that text, and raw bytes. In the text, a list starts with
-the kind of value that it stands for. Of scape's own NamedTuples, dataclasses and enums only the
-fields travel. A subclass of a built-in type arrives as that type.
+A value becomes a JSON tree and a list of tensors. torch.save writes both, and torch.load reads them
+with weights_only. A node of the tree is a JSON scalar, or a list of a tag and that type's fields.
 """
 
 from __future__ import annotations
@@ -13,7 +12,8 @@ import dataclasses
 import io
 import json
 import sys
-from collections.abc import Mapping
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from typing import Any
@@ -21,8 +21,11 @@ from typing import Any
 import numpy as np
 import torch
 
-_LENGTH_BYTES = 8
-_COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
+_ATOMS = {type(None), bool, int, float, str}
+_SEQUENCES: dict[str, Any] = {k.__name__: k for k in (list, tuple, set, frozenset, torch.Size)}
+_MAPPINGS: dict[str, Any] = {k.__name__: k for k in (dict, OrderedDict, Counter)}
+# The default factories that a defaultdict may have.
+_FACTORIES: list[Any] = [None, int, float, list, dict, set]
 
 
 def _is_ours(kind: type) -> bool:
@@ -35,111 +38,189 @@ def _field_names(kind: Any) -> list[str] | None:
     return [*kind._fields] if hasattr(kind, "_fields") else None
 
 
-def _encode(value: Any, raw: bytearray) -> Any:
-    def node(name: str, *items: object) -> list[Any]:
-        return [name, *(_encode(item, raw) for item in items)]
+class Encoder:
+    """Turns values into trees, and collects the `tensors` that these refer to by index."""
 
-    kind = type(value)
-    if _is_ours(kind):
-        place = "scape", kind.__module__, kind.__name__
-        if isinstance(value, Enum):
-            return node(*place, value.value)
+    def __init__(self) -> None:
+        self.tensors: list[torch.Tensor] = []
+
+    def encode(self, value: Any) -> Any:
+        kind = type(value)
+        if kind in _ATOMS:
+            return value
+        if kind in _SEQUENCES.values():
+            return ["sequence", kind.__name__, self._encode_all(value)]
+        # Keep a mapping's attributes too, since a module's state_dict stores its versions in one.
+        if kind in _MAPPINGS.values():
+            items = map(self._encode_all, (value, value.values()))
+            return ["mapping", kind.__name__, *items, self.encode(getattr(value, "__dict__", None))]
+        if kind is defaultdict and value.default_factory in _FACTORIES:
+            return ["defaultdict", _FACTORIES.index(value.default_factory), self.encode({**value})]
+        if kind is deque:
+            return ["deque", self._encode_all(value), value.maxlen]
+        if kind is bytes:
+            return ["bytes", value.decode("latin1")]
+        if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufc":
+            shape = [*value.shape] if kind is np.ndarray else None
+            return ["numpy", value.tobytes().decode("latin1"), value.dtype.str, shape]
+        return self._encode_other(value)
+
+    def _encode_all(self, values: Iterable[Any]) -> list[Any]:
+        if _ATOMS.issuperset(map(type, values)):
+            return [*values]
+        return [*map(self.encode, values)]
+
+    def _encode_other(self, value: Any) -> Any:
+        """Of scape's own NamedTuples, dataclasses and enums only the fields travel. A subclass of a
+        built-in type arrives as that type."""
+        kind = type(value)
+        if _is_ours(kind):
+            place = "record", kind.__module__, kind.__name__
+            if isinstance(value, Enum):
+                return [*place, [self.encode(value.value)]]
+            if isinstance(value, Exception):
+                return [*place, [str(value)]]
+            if (names := _field_names(kind)) is not None:
+                return [*place, self._encode_all([getattr(value, name) for name in names])]
+        if isinstance(value, (int, float, str)):
+            return value
+        for base in _SEQUENCES.values():
+            if isinstance(value, base):
+                return self.encode(base(value))
+        if isinstance(value, Mapping):
+            return self.encode(dict(value))
+        if isinstance(value, (bytes, bytearray)):
+            return self.encode(bytes(value))
+        if isinstance(value, torch.dtype):
+            return ["dtype", str(value).removeprefix("torch.")]
+        if isinstance(value, torch.Tensor):
+            dense = torch.empty(value.shape, dtype=value.dtype, device="cpu")
+            self.tensors.append(dense.copy_(value.detach()))
+            return ["tensor", len(self.tensors) - 1]
         if isinstance(value, Exception):
-            return node(*place, str(value))
-        if (names := _field_names(kind)) is not None:
-            return node(*place, *(getattr(value, name) for name in names))
-    if isinstance(value, np.generic) and value.dtype.kind in "biuf":
-        return node("numpy", value.dtype.str, value.tobytes())
-    if value is None or isinstance(value, (int, float, str)):
-        return value
-    if isinstance(value, (bytes, bytearray)):
-        raw.extend(value)
-        return ["bytes", len(raw) - len(value), len(raw)]
-    for name, collection in _COLLECTIONS.items():
-        if isinstance(value, collection):
-            return node(name, *value)
-    if isinstance(value, Mapping):
-        return node("dict", *(item for pair in value.items() for item in pair))
-    if isinstance(value, torch.dtype):
-        return node("dtype", str(value).removeprefix("torch."))
-    if isinstance(value, torch.Tensor):
-        flat = torch.empty(value.numel(), dtype=value.dtype, device="cpu")
-        data = flat.copy_(value.detach().flatten()).view(torch.uint8).numpy().tobytes()
-        return node("tensor", value.dtype, value.shape, data)
-    if isinstance(value, Exception):
-        base = next(each for each in kind.__mro__ if each.__module__ == "builtins")
-        return node("error", base.__name__, str(value))
-    if hasattr(kind, "__float__"):  # a Fraction, a Decimal or an array of one element
-        return float(value)
-    raise TypeError(f"scape: a {kind.__name__} is not plain data, and cannot go to other ranks")
+            base = next(each for each in kind.__mro__ if each.__module__ == "builtins")
+            return ["error", base.__name__, str(value)]
+        if hasattr(kind, "__float__"):  # a Fraction or a Decimal
+            return float(value)
+        raise TypeError(f"scape: a {kind.__name__} is not plain data, and cannot go to other ranks")
 
 
-def _own_value(module: str, name: str, *fields: Any) -> Any:
-    """Rebuilds one of scape's enums, exceptions, dataclasses or NamedTuples. For safety, it imports
-    no module and does not call the constructors of dataclasses and NamedTuples.
-    """
-    kind: Any = vars(sys.modules[module])[name]
-    if isinstance(kind, type) and _is_ours(kind):
-        if issubclass(kind, Enum):
-            (value,) = fields
-            return kind(value)
-        if issubclass(kind, Exception):
-            return kind.__new__(kind, *fields)
-        if (names := _field_names(kind)) is not None and len(names) == len(fields):
-            if issubclass(kind, tuple):
-                return tuple.__new__(kind, fields)
-            record: object = object.__new__(kind)
-            for pair in zip(names, fields):
-                object.__setattr__(record, *pair)
-            return record
-    raise TypeError(f"{module}.{name} is no record of scape's with {len(fields)} fields")
+class Decoder:
+    """Rebuilds values from an Encoder's trees and tensors. A tag has a method `_decode_<tag>`."""
 
+    def __init__(self, tensors: Sequence[torch.Tensor]) -> None:
+        self._tensors = tensors
 
-def _decode(node: Any, raw: memoryview) -> Any:
-    if not isinstance(node, list):
-        return node
-    name, *items = (_decode(item, raw) for item in node)
-    if name in _COLLECTIONS:
-        return _COLLECTIONS[name](items)
-    if name == "dict":
-        return dict(zip(items[::2], items[1::2]))
-    if name == "scape":
-        return _own_value(*items)
-    if name == "bytes" and 0 <= items[0] <= items[1] <= len(raw):
-        return bytes(raw[items[0] : items[1]])
-    if name == "numpy" and np.dtype(items[0]).kind in "biuf":
-        return np.frombuffer(items[1], items[0])[0]
-    if name == "dtype" and isinstance(dtype := vars(torch)[items[0]], torch.dtype):
+    def decode(self, node: Any) -> Any:
+        if not isinstance(node, list):
+            return node
+        return getattr(self, f"_decode_{node[0]}")(*node[1:])
+
+    def _decode_sequence(self, kind: str, items: list[Any]) -> Any:
+        return _SEQUENCES[kind](map(self.decode, items))
+
+    def _decode_mapping(self, kind: str, keys: list[Any], values: list[Any], others: Any) -> Any:
+        mapping = _MAPPINGS[kind](dict(zip(map(self.decode, keys), map(self.decode, values))))
+        if attributes := self.decode(others):
+            vars(mapping).update(attributes)
+        return mapping
+
+    def _decode_defaultdict(self, factory: int, items: Any) -> Any:
+        return defaultdict(_FACTORIES[factory], self.decode(items))
+
+    def _decode_deque(self, items: list[Any], most: int | None) -> Any:
+        return deque(map(self.decode, items), most)
+
+    def _decode_bytes(self, text: str) -> bytes:
+        return text.encode("latin1")
+
+    def _decode_numpy(self, text: str, dtype: str, shape: list[int] | None) -> Any:
+        # frombuffer refuses object dtypes, so a peer cannot create arbitrary objects here.
+        values = np.frombuffer(text.encode("latin1"), dtype)
+        return values[0] if shape is None else values.reshape(shape).copy()
+
+    def _decode_tensor(self, i: int) -> Any:
+        return self._tensors[i]
+
+    def _decode_dtype(self, name: str) -> Any:
+        if not isinstance(dtype := vars(torch)[name], torch.dtype):
+            raise TypeError(f"{name} is no dtype")
         return dtype
-    if name == "tensor" and not str(items[0]).startswith("torch.q"):
-        dtype, shape, data = items
-        if not data:
-            return torch.empty(0, dtype=dtype, device="cpu").view(shape)
-        return torch.frombuffer(bytearray(data), dtype=dtype).view(shape).clone()
-    if name == "error" and issubclass(error := vars(builtins)[items[0]], Exception):
-        return error(str(items[1]))
-    raise ValueError(f"it has an invalid {name!r}")
+
+    def _decode_error(self, name: str, text: str) -> Any:
+        if not issubclass(error := vars(builtins)[name], Exception):
+            raise TypeError(f"{name} is no error")
+        return error(str(text))
+
+    def _decode_record(self, module: str, name: str, nodes: list[Any]) -> Any:
+        """Rebuilds one of scape's enums, exceptions, dataclasses or NamedTuples. For safety, it
+        imports no module and does not call the constructors of dataclasses and NamedTuples."""
+        kind, fields = vars(sys.modules[module])[name], [*map(self.decode, nodes)]
+        if isinstance(kind, type) and _is_ours(kind):
+            if issubclass(kind, Enum):
+                (value,) = fields
+                return kind(value)
+            if issubclass(kind, Exception):
+                return kind.__new__(kind, *fields)
+            if (names := _field_names(kind)) is not None and len(names) == len(fields):
+                if issubclass(kind, tuple):
+                    return tuple.__new__(kind, fields)
+                record: object = object.__new__(kind)
+                for pair in zip(names, fields):
+                    object.__setattr__(record, *pair)
+                return record
+        raise TypeError(f"{module}.{name} is no record of scape's with {len(fields)} fields")
+
+
+def save_tensors(value: object) -> bytearray:
+    torch.save(value, file := io.BytesIO())
+    return bytearray(file.getbuffer())
+
+
+def load_tensors(data: Any, map_location: Any = "cpu") -> Any:
+    """Loads what torch.save() wrote. Raises ValueError if the bytes are corrupt, or hold more than
+    torch accepts with weights_only."""
+    try:
+        return torch.load(io.BytesIO(data), map_location, weights_only=True, mmap=False)
+    except torch.OutOfMemoryError:
+        raise
+    except Exception as error:  # torch has no type of its own for bad bytes.
+        raise ValueError("these bytes are no archive of tensors") from error
+
+
+def unpack(data: Any, map_location: Any = "cpu") -> tuple[Any, list[torch.Tensor]]:
+    """Returns the tree and the tensors of a message. Raises ValueError if it is malformed."""
+    try:
+        text, tensors = load_tensors(data, map_location)
+        if not all(type(tensor) is torch.Tensor for tensor in tensors):
+            raise TypeError("it has other objects among its tensors")
+        return json.loads(text), tensors
+    except (RecursionError, TypeError, ValueError) as error:
+        raise _unreadable(error) from error
+
+
+def _unreadable(error: Exception) -> ValueError:
+    return ValueError(
+        f"scape: a message of another rank cannot be read ({error}); all ranks need the same "
+        "release of scape, and must make the same calls"
+    )
 
 
 def encode(value: object) -> bytearray:
     """Serializes `value`, or raises TypeError for an unsupported type. Tensors must be dense, and
     are decoded on the CPU.
     """
-    raw = bytearray()
-    text = json.dumps(_encode(value, raw), separators=(",", ":")).encode()
-    return bytearray().join([len(text).to_bytes(_LENGTH_BYTES, "little"), text, raw])
+    tree = (encoder := Encoder()).encode(value)
+    return save_tensors((json.dumps(tree, separators=(",", ":")), encoder.tensors))
 
 
 def decode(message: bytes | bytearray) -> Any:
     """Deserializes a message from encode(). Raises ValueError if it is malformed."""
-    end = _LENGTH_BYTES + int.from_bytes(message[:_LENGTH_BYTES], "little")
+    tree, tensors = unpack(message)
     try:
-        return _decode(json.loads(message[_LENGTH_BYTES:end]), memoryview(message)[end:])
-    except (LookupError, RuntimeError, TypeError, ValueError) as error:
-        raise ValueError(
-            f"scape: a message of another rank cannot be read ({error}); all ranks need the same "
-            "release of scape, and must make the same calls"
-        ) from error
+        return Decoder(tensors).decode(tree)
+    except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as e:
+        raise _unreadable(e) from e
 
 
 def arrives_equal(value: object) -> bool:
@@ -161,13 +242,3 @@ def like(own: Any, received: Any) -> Any:
             if (converted := own if own == received else type(own)(received)) == received:
                 return converted
     return received
-
-
-def load_tensors(data: bytes, map_location: Any = "cpu") -> Any:
-    """Safely loads tensors that torch.save() wrote. The legacy tar format and TorchScript archives
-    raise ValueError, because `weights_only` does not protect them before torch 2.6.
-    """
-    is_archive = data.startswith(b"PK\x03\x04")
-    if not is_archive or torch.PyTorchFileReader(io.BytesIO(data)).has_record("constants.pkl"):
-        raise ValueError("scape: these bytes are no archive of tensors")
-    return torch.load(io.BytesIO(data), map_location=map_location, weights_only=True)

@@ -85,11 +85,6 @@ def _make(
     return group
 
 
-def _expect_torch() -> None:
-    if not hasattr(dist.ProcessGroup, "abort"):
-        raise RuntimeError(f"scape: this needs torch 2.7 or later, and found {torch.__version__}")
-
-
 def _with_index(device: torch.device) -> torch.device:
     if device.type == "cuda" and device.index is None:
         return torch.device("cuda", torch.cuda.current_device())
@@ -98,7 +93,6 @@ def _with_index(device: torch.device) -> torch.device:
 
 def ensure_default_group(device: torch.device, timeout: timedelta) -> None:
     """Creates a default group of only this rank if there is none, since torch's API needs one."""
-    _expect_torch()
     if not dist.is_initialized():
         device, job = _with_index(device), ([0], 1, Lifeline())
         group = _make(dist.HashStore(), 0, [0], device, timeout, "127.0.0.1", *job)

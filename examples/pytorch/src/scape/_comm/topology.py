@@ -211,7 +211,7 @@ def _carrier_within(parent: dist.ProcessGroup, size: int, device: torch.device) 
     GPU for each rank."""
     if not is_staged(parent, device):
         return device
-    gpu = str(getattr(torch.cuda.get_device_properties(device), "uuid", device))
+    gpu = str(torch.cuda.get_device_properties(device).uuid)
     gpus = objects_of(parent, (socket.gethostname(), gpu))
     in_nodes = {(rank // size, *each) for rank, each in enumerate(gpus)}
     return device if len(in_nodes) == len(gpus) and dist.is_nccl_available() else HOST

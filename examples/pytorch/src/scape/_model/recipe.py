@@ -127,10 +127,10 @@ def without(options: Options, obstacles: Obstacles) -> Options:
     for part, why in obstacles.items():
         if not options.has_chosen(part):
             continue
-        names, left_off, *others = options.choices
+        choices = options.choices._replace(names=options.choices.names - {part})
         if getattr(options, part) != _OFF[part]:
-            left_off = (*left_off, (part, why))
-        changes = {part: _OFF[part], "choices": Choices(names - {part}, left_off, *others)}
+            choices = choices._replace(left_off=(*choices.left_off, (part, why)))
+        changes = {part: _OFF[part], "choices": choices}
         if part == "delay":
             changes["delay_start"] = -1
         if part == "overlap_backward":

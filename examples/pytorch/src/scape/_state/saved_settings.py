@@ -7,7 +7,7 @@ transport are not kept, since they depend on the script and on the machines.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -16,6 +16,7 @@ from .._model.recipe import values_of
 from .._model.storage import expect_present
 from .._step.replica import Replica
 from .format import own_entries, read_notes
+from .migrations import inferred_settings
 from .record import Record
 from .stored import Stored
 
@@ -89,18 +90,3 @@ def _still_wanted(
     # A script that stops passing one of these options gets its default back.
     passed = _MESSAGES.keys() - saved["chosen"] if is_default else set()
     return {name: value for name, value in saved.items() if name not in passed}
-
-
-def inferred_settings(
-    sections: Container[str], notes: Container[str], recipe: str | None, run_length: int | None
-) -> dict[str, Any]:
-    """Infers the settings of a state of release 0.7.0 or earlier, which recorded none, as far as
-    they differ from those of `recipe`. A damped run had no sparsity warm-up by default. Under a
-    framework, which knows the `run_length`, an undamped one had a quarter of the run."""
-    settings: dict[str, Any] = {"ramp_steps": 0, "ramp_power": 1, "delay": "outcomes" in notes}
-    if "damping" in sections:
-        return settings
-    if run_length is not None:
-        return {**settings, "damping": 0, "ramp_steps": run_length // 4, "warm_up_share": 0.25}
-    # The run may have been dense, so the optimizer's own default keeps its damping.
-    return settings if recipe is None else {**settings, "damping": 0}

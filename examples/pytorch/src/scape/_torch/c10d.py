@@ -33,8 +33,7 @@ default_store = distributed_c10d._get_default_store
 store_of = distributed_c10d._get_process_group_store
 set_default_group = distributed_c10d._update_default_pg
 coalescing = distributed_c10d._coalescing_manager
-# Before torch 2.6, destroying a group aborts it.
-abort_group = getattr(distributed_c10d, "_abort_process_group", dist.destroy_process_group)
+abort_group = distributed_c10d._abort_process_group
 # Returns the timeout in a backend's options object.
 timeout_of: Callable[[Any], timedelta] = attrgetter("_timeout")
 # Returns the address of a backend's NCCL communicator, or 0 after an abort.
@@ -60,11 +59,6 @@ def group_timeout(group: dist.ProcessGroup | None, device: torch.device) -> time
     with suppress(AttributeError, RuntimeError):
         return timeout_of(unwrapped_backend(group or dist.group.WORLD, device).options)
     return timedelta(minutes=30)
-
-
-def abort_backend(backend: Any) -> None:
-    # Before torch 2.6, the method is called _shutdown().
-    (getattr(backend, "abort", None) or backend._shutdown)()
 
 
 def is_nccl2(kind: type) -> bool:

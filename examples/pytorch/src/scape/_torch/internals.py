@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Private names of autograd, tensors, modules and optimizers, for which torch 2.4 has no public
+"""Private names of autograd, tensors, modules and optimizers, for which torch 2.7 has no public
 equivalent. Aliases and attrgetters add no Python call to the hook that runs for every gradient."""
 
 from __future__ import annotations

@@ -53,30 +53,20 @@ class Patch(Enum):
     GROUP_NAME = "distributed.distributed_c10d._process_group_name", "make a group of some ranks"
 
 
-# The names that patch targets had before torch 2.7.
-_OLDER_TARGETS = {Patch.SHUTDOWN: ["distributed.distributed_c10d._shutdown_backend"]}
-# The first torch versions that have these targets. With an older torch, the patch is left out
-# without a warning, as the manual documents.
-_FIRST_VERSIONS = {Patch.CLIP: "2.6", Patch.ASYNC_SAVE: "2.7"}
-
-
 @functools.cache
 def find(patch: Patch) -> tuple[Any, str] | None:
     """Returns the module or class that holds the patch's target, and the attribute's name. If the
     target is missing, warns once and returns None."""
     target, purpose = patch.value
-    for path in target, *_OLDER_TARGETS.get(patch, ()):
-        parent, _, name = f"torch.{path}".rpartition(".")
-        with suppress(ImportError, AttributeError):
-            if hasattr(owner := pkgutil.resolve_name(parent), name):
-                return owner, name
-    # torch.__version__ compares as a version number, not as a string.
-    if torch.__version__ >= _FIRST_VERSIONS.get(patch, "0"):
-        warnings.warn(
-            f"scape: torch {torch.__version__} has no torch.{target}, so scape cannot {purpose}; "
-            "use a newer scape or an older torch",
-            stacklevel=2,
-        )
+    parent, _, name = f"torch.{target}".rpartition(".")
+    with suppress(ImportError, AttributeError):
+        if hasattr(owner := pkgutil.resolve_name(parent), name):
+            return owner, name
+    warnings.warn(
+        f"scape: torch {torch.__version__} has no torch.{target}, so scape cannot {purpose}; "
+        "use a newer scape or an older torch",
+        stacklevel=2,
+    )
     return None
 
 

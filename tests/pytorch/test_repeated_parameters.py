@@ -97,12 +97,12 @@ def released_state(release, case):
         assert gap(exported["state"][i]["exp_avg"], saved["exp_avg"][name]) < 1e-7
         assert exported["state"][i]["step"] == 3
 
-    resumed, without_placeholders = start(), start()
+    resumed, from_adamw = start(), start()
     resumed[1].load_state_dict(copy.deepcopy(optimizer.state_dict()))
-    without_placeholders[1].load_state_dict(exported)
+    from_adamw[1].load_state_dict(exported)
     weights = continued((model, optimizer))
     assert torch.equal(continued(resumed), weights)
-    assert gap(continued(without_placeholders), weights) < CLOSE
+    assert gap(continued(from_adamw), weights) < CLOSE
 
 
 @pytest.mark.filterwarnings("ignore:scape. the rank-local")

@@ -26,6 +26,7 @@
 #include <scape/context/host.hpp>
 #include <scape/detail/base/warning.hpp>
 #include <scape/detail/checkpoint/folder.hpp>
+#include <scape/detail/checkpoint/migrations/custom_optimizer.hpp>
 #include <scape/detail/checkpoint/rank_file.hpp>
 #include <scape/detail/checkpoint/residual_mean.hpp>
 #include <scape/detail/checkpoint/set_reader.hpp>
@@ -58,8 +59,8 @@ namespace scape {
 //! the sets before untouched. An optimizer's first save() to the folder, and every load(),
 //! begins a run; files of two runs never make a set.
 //!
-//! Files "step-<s>.rank-<p>-of-<P>.scape" of release 0.2a load too, and count as older than
-//! every run. Only a training that has loaded them prunes them.
+//! Files "step-<s>.rank-<p>-of-<P>.scape", without a run, load too, and count as older than every
+//! run. Only a training that has loaded them prunes them.
 //!
 //! Weights are float or 16-bit, in the memory of the optimizer's context. They are flat or
 //! a table of tensors, as its steps take them. Files hold them as floats, and
@@ -186,7 +187,7 @@ class checkpoint_directory {
         if constexpr (detail::has_parts<Optimizer>) optimizer.finish_load(ctx, all);
         if (!detail::internals::of(local.optimizer).delays()) optimizer.deliver(ctx, weights);
         if (choice) choice->finish(there, result);
-        folder_.begin_run(first, there, result.set, detail::is_format2(result.set));
+        folder_.begin_run(first, there, result.set, detail::migrations::is_runless(result.set));
         for (auto const& [set, files] : there.sets) {
           if (set.step > last && folder_.run.may_delete(set, files))
             detail::remove_own_files(in_site, folder_.path, set, files);
@@ -196,7 +197,8 @@ class checkpoint_directory {
                                      [&](auto const& s) { return s.set.step > last; });
         }
         run_of(optimizer) = folder_.run;
-        folder_.note_later_format2(there, last, result);
+        detail::migrations::note_later_runless(
+            there.complete(last), [&](auto const& set) { return path(set, 0); }, result);
         return loaded_checkpoint{.set = result.set,
                                  .passed_over = std::move(result.passed_over),
                                  .lost = state->loader_.lost_ranks()};
@@ -230,6 +232,20 @@ class checkpoint_directory {
     return load<Optimizer, std::span<float>&>(ctx, optimizer, weights, last);
   }
 
+  //! Reads a folder that an earlier release wrote for an optimizer class of your own, on the host.
+  //! It waits for no rank and deletes nothing. It takes the newest complete set, and throws
+  //! checkpoint_error if that is corrupt or the folder has a run. The class needs
+  //!
+  //!     layout const& parameters();  int rank();
+  //!     void load(host_context const&, std::istream&);                   // this rank's state
+  //!     void load(host_context const&, std::span<std::istream* const>);  // on other ranks
+  template <class Optimizer>
+  std::optional<checkpoint_set> load(
+      host_context const& ctx, Optimizer& optimizer,
+      std::span<float> weights) requires(!detail::library_optimizer<Optimizer>) {
+    return detail::migrations::load_custom_optimizer(folder_.path, ctx, optimizer, weights);
+  }
+
   //! The newest set that is complete, if any. This and sets() throw checkpoint_error if the folder
   //! is there and cannot be read.
   [[nodiscard]] std::optional<checkpoint_set> newest() const {
@@ -241,12 +257,9 @@ class checkpoint_directory {
     return folder_.list("checkpoint_directory::sets").complete();
   }
 
-  //! The file of one rank. A set written `{step, ranks}`, as in release 0.2a, is looked up in the
-  //! folder, which may throw as sets() does.
+  //! The file of one rank.
   [[nodiscard]] std::filesystem::path path(checkpoint_set const& set, int rank) const {
-    auto const named =
-        set.ranks == 0 ? folder_.list("checkpoint_directory::path").resolve(set) : set;
-    return folder_.file(named, rank);
+    return folder_.file(set, rank);
   }
 
  private:
@@ -318,8 +331,8 @@ class checkpoint_directory {
       auto const ranks = gather_reports(who, ctx, optimizer, folder_.scan(who, there));
       if (now.run == 0) {
         for (auto const& rank : ranks) {
-          // Format 2 names carry no run, so only a later step reveals another training.
-          if (detail::is_format2(rank.next) && rank.next.step <= now.step) continue;
+          // Without a run in the names, only a later step reveals another training.
+          if (detail::migrations::is_runless(rank.next) && rank.next.step <= now.step) continue;
           folder_.expect_own(who, rank.next);
         }
       }
@@ -374,7 +387,8 @@ class checkpoint_directory {
     if (folder_.run.number == 0) folder_.run = run_of(optimizer);
     if (folder_.run.number == 0 && state.origin.generation == 0) {
       for (auto const& set : folder_.list(who).complete()) {
-        if (!detail::is_format2(set) || set.step > reached.calls()) folder_.expect_own(who, set);
+        if (!detail::migrations::is_runless(set) || set.step > reached.calls())
+          folder_.expect_own(who, set);
       }
     }
     checkpoint_set const now{std::max<std::int64_t>(folder_.run.number, 1), reached.calls(),

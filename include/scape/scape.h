@@ -121,8 +121,8 @@ typedef struct {
   int block_length;     //!< 1, or 8 or 16 to select blocks of consecutive elements.
   int damping;          //!< The number of damped directions per matrix.
   int delay;            //!< 1 overlaps a step's communication with the next step; 0 waits for it.
-  //! The step at which the sparsity warm-up ends; -1 for none. Damping fades in with it. Sparse
-  //! runs without damping must set it.
+  //! The step at which the sparsity warm-up ends; -1 for none. Damping fades in with it. The
+  //! default is SCAPE_DEFAULT_RAMP. Sparse runs without damping must set it.
   int64_t ramp_steps;
   double ramp_power;  //!< The shape of the warm-up. 1 is geometric.
 
@@ -146,7 +146,7 @@ typedef struct {
   //! With nodes: a rank adds up its gradients in bfloat16, and sends them to its node in 2 bytes
   //! each. One bfloat16 gradient per step is exact; other sums are rounded stochastically.
   bool bfloat16_node_sums;
-  char unused[6];  //!< Release 0.7.0's struct ends after this padding.
+  char unused[6];  //!< Padding, which keeps the later fields' offsets.
 
   //! With nodes and the delay: a node averages its gradients during the backward pass. If you run a
   //! collective of your own before scape_finish_step(), pass `last` alike on a node's ranks.
@@ -159,14 +159,18 @@ typedef struct {
   bool checkpoint_per_site;
 } scape_settings;
 
+//! A value of scape_settings::ramp_steps: with damping, the recipe's warm-up. A run that is loaded
+//! or regrouped has that warm-up only if it had one before.
+#define SCAPE_DEFAULT_RAMP (-2)
+
 // clang-format off
-//! Initializes scape_settings. scape_use_recipe() then adds the recommended sparsity warm-up.
+//! Initializes scape_settings with the recommended recipe.
 #define SCAPE_SETTINGS_INITIALIZER                                                               \
   {sizeof(scape_settings),                                                                       \
    /*beta1=*/0.9F, /*beta2=*/0.95F, /*epsilon=*/1e-8F, /*weight_decay=*/0.1F, /*max_norm=*/1.0F, \
    /*gradient_divisor=*/1.0F, /*dtype=*/SCAPE_FLOAT32, /*adamw_steps=*/0,                        \
    /*density=*/0.1, /*format=*/SCAPE_FLOAT4, /*block_length=*/1, /*damping=*/8, /*delay=*/1,     \
-   /*ramp_steps=*/-1, /*ramp_power=*/1.0,                                                        \
+   /*ramp_steps=*/SCAPE_DEFAULT_RAMP, /*ramp_power=*/1.0,                                        \
    /*buckets=*/8, /*residual_format=*/SCAPE_FLOAT32, /*offload_residual=*/false,                 \
    /*ranks_per_node=*/1, /*threads=*/1,                                                          \
    /*timeout_seconds=*/60.0, /*startup_timeout_seconds=*/0.0, /*allow_reshape=*/false,           \
@@ -375,7 +379,7 @@ scape_status scape_save(scape_optimizer* optimizer, char const* folder);
 //!
 //! It warns if it passes over a newer checkpoint that is corrupt or incomplete, or if a damped
 //! matrix was saved in another shape. If that matrix's rows and columns are swapped, it returns
-//! SCAPE_BAD_CHECKPOINT instead, unless allow_reshape is set or the files are of 0.6.0 or earlier.
+//! SCAPE_BAD_CHECKPOINT instead, unless allow_reshape is set or the files store no boost.
 scape_status scape_load(scape_optimizer* optimizer, char const* folder, int64_t* step);
 
 #ifdef __cplusplus

@@ -15,7 +15,8 @@ endfunction()
 
 foreach(backend mpi nccl)
   if(TARGET c_train_${backend})
-    scape_add_c_test_program(${backend} errors.c from_adamw.c warnings.c main.cpp structs.cpp)
+    scape_add_c_test_program(${backend} errors.c from_adamw.c warnings.c main.cpp structs.cpp
+                             stored_run.cpp)
   endif()
 endforeach()
 

@@ -56,6 +56,7 @@ void test_refused_creation(c_rank const* self) {
   SCAPE_REFUSED_WITH(s.residual_format = SCAPE_FLOAT8, "residual_format");
   SCAPE_REFUSED_WITH(s.density = 10, "density is 10");
   SCAPE_REFUSED_WITH(s.damping = 0, "ramp_steps is not set");
+  SCAPE_REFUSED_WITH(s.damping = -1, "damping is negative");
   SCAPE_REFUSED_WITH(s.buckets = 0, "buckets is 0");
   SCAPE_REFUSED_WITH(s.block_length = 3, "block_length is 3");
   SCAPE_REFUSED_WITH(s.gradient_divisor = 0, "gradient_divisor");
@@ -117,7 +118,7 @@ static void misuse_within_step(scape_optimizer* optimizer, void const* gradient,
 
 // A run with refused calls has the weights of a run without them.
 void test_refused_calls(c_rank const* self, char const* folder) {
-  scape_settings const settings = SCAPE_SETTINGS_INITIALIZER;
+  scape_settings const settings = without_warm_up();
   scape_tensor tensors[tensor_count];
   scape_optimizer* optimizer = NULL;
   float weights[2][model_length];
@@ -150,7 +151,7 @@ void test_refused_calls(c_rank const* self, char const* folder) {
 }
 
 scape_optimizer* leave_step_in_flight(c_rank const* self) {
-  scape_settings settings = SCAPE_SETTINGS_INITIALIZER;
+  scape_settings settings = without_warm_up();
   scape_tensor tensors[tensor_count];
   scape_optimizer* optimizer = NULL;
   settings.timeout_seconds = 10;

@@ -126,8 +126,7 @@ void test_dense_run_continues(c_rank const* self, scape_format dtype, int ranks_
 }
 
 void test_recipe_from_adamw(c_rank const* self, char const* folder) {
-  scape_optimizer* const optimizer =
-      switch_to_scape(self, (scape_settings)SCAPE_SETTINGS_INITIALIZER);
+  scape_optimizer* const optimizer = switch_to_scape(self, without_warm_up());
   float const* const weights = self->weights;
   continue_twice(optimizer, self, SCAPE_FLOAT32, folder);
   destroy(optimizer);

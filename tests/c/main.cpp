@@ -39,7 +39,11 @@ void run_tests(c_rank const* self, std::string const& root) {
   };
   test_bits_of_cpp(self, with_recipe(SCAPE_RECIPE_RECOMMENDED), begin("recommended").c_str());
   test_bits_of_cpp(self, defaults, begin("defaults").c_str());
-  auto settings = defaults;
+  auto settings = without_warm_up();
+  test_bits_of_cpp(self, settings, begin("no warm-up").c_str());
+  test_resumed_warm_up(self, /*ranks_per_node=*/1, begin("resumed without a warm-up").c_str());
+  test_resumed_warm_up(self, /*ranks_per_node=*/2, begin("resumed on nodes").c_str());
+  test_wrapper_checkpoint(self, begin("the wrapper's checkpoint").c_str());
   settings.ranks_per_node = 2;
   test_bits_of_cpp(self, settings, begin("hierarchy").c_str());
   settings.overlap_node_sums = settings.restarts_after_failure = true;

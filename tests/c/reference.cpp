@@ -36,7 +36,7 @@ std::vector<parameter_span> spans_in_array() {
 //! The settings that no case changes are spelled out, which pins the C interface's defaults.
 sparse_optimizer_options options_of(scape_settings const& s) {
   return {.density = s.density,
-          .ramp_steps = s.ramp_steps,
+          .ramp_steps = s.ramp_steps == SCAPE_DEFAULT_RAMP ? 64 : s.ramp_steps,
           .max_norm = 1,
           .format = s.format == SCAPE_TERNARY ? wire::ternary : wire::float4,
           .buckets = s.buckets,

@@ -10,7 +10,7 @@
 enum { weight_bytes = sizeof(float) * model_length };
 
 static scape_settings with_nodes(int ranks_per_node) {
-  scape_settings settings = SCAPE_SETTINGS_INITIALIZER;
+  scape_settings settings = without_warm_up();
   settings.ranks_per_node = ranks_per_node;
   return settings;
 }

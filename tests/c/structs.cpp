@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! @file
-//! The structs of release 0.6.0, as a release that has appended a field reads and writes them.
+//! The structs, as a release that has appended a field reads and writes them.
 
 #include <scape/detail/c/structs.hpp>
 
@@ -12,7 +12,7 @@
 namespace scape::testing::c_structs {
 
 using detail::c::c_struct;
-static_assert(sizeof(void*) != 8 || (c_struct<scape_settings>::first_size == 128 &&
+static_assert(sizeof(void*) != 8 || (c_struct<scape_settings>::first_size == 139 &&
                                      c_struct<scape_tensor>::first_size == 88 &&
                                      c_struct<scape_report>::first_size == 40));
 

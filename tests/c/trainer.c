@@ -24,6 +24,12 @@ void expect_status(scape_status got, scape_status want, char const* part_of_mess
 
 void check(scape_status status) { expect_status(status, SCAPE_OK, ""); }
 
+scape_settings without_warm_up(void) {
+  scape_settings settings = SCAPE_SETTINGS_INITIALIZER;
+  settings.ramp_steps = -1;
+  return settings;
+}
+
 typedef union {
   uint32_t bits;
   float value;
@@ -180,11 +186,23 @@ void test_bits_of_cpp(c_rank const* self, scape_settings settings, char const* f
   }
 }
 
+// The defaults continue a run that began without a warm-up as its own settings do.
+void test_resumed_warm_up(c_rank const* self, int ranks_per_node, char const* folder) {
+  unsigned char weights[sizeof(float) * model_length];
+  scape_settings settings = without_warm_up();
+  settings.ranks_per_node = ranks_per_node;
+  train(self, &settings, folder, 0);
+  memcpy(weights, self->weights, sizeof(weights));
+  settings.ramp_steps = SCAPE_DEFAULT_RAMP;
+  train(self, &settings, folder, saved_steps);
+  expect_true(memcmp(self->weights, weights, sizeof(weights)) == 0, "no warm-up after the load");
+}
+
 // Two ranks finish a step and add the next gradient before the other two have begun that step. A
 // call that waited for the delayed step would end in a timeout.
 void test_delay_is_kept(c_rank const* self, int ranks_per_node) {
   enum { late_step = 2 };
-  scape_settings settings = SCAPE_SETTINGS_INITIALIZER;
+  scape_settings settings = without_warm_up();
   settings.ranks_per_node = ranks_per_node;
   scape_optimizer* const optimizer = start(self, &settings);
   bool const is_late = self->rank >= rank_count / 2;

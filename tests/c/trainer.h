@@ -60,6 +60,8 @@ void train_in_cpp(scape_settings const* settings, int rank, void* weights, scape
 void expect_true(bool holds, char const* what);
 void expect_status(scape_status got, scape_status want, char const* part_of_message);
 void check(scape_status status);
+//! Returns the defaults without their warm-up, so that even the first step is sparse and delayed.
+scape_settings without_warm_up(void);
 float get_value(void const* array, scape_format dtype, size_t index);
 void set_value(void* array, scape_format dtype, size_t index, float value);
 void initialize(void* weights, scape_format dtype);
@@ -81,6 +83,8 @@ scape_optimizer* leave_step_in_flight(c_rank const* self);
 
 // The tests. `folder` is for checkpoints, and does not exist yet.
 void test_bits_of_cpp(c_rank const* self, scape_settings settings, char const* folder);
+void test_resumed_warm_up(c_rank const* self, int ranks_per_node, char const* folder);
+void test_wrapper_checkpoint(c_rank const* self, char const* folder);
 void test_delay_is_kept(c_rank const* self, int ranks_per_node);
 void test_dense_run_continues(c_rank const* self, scape_format dtype, int ranks_per_node,
                               char const* folder);

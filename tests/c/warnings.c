@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! @file
-//! Mistakes that give a warning, and callers whose structs are those of release 0.6.0.
+//! Mistakes that give a warning, and the initializers for callers without macros.
 
-#include <stdlib.h>
 #include <string.h>
 
 #include "trainer.h"
@@ -24,7 +23,7 @@ static void take_step(scape_optimizer* optimizer, c_rank const* self, float lear
 
 // The run has the bits of one in which all ranks pass rank 0's rate.
 void test_other_rates(c_rank const* self, int ranks_per_node, int delay) {
-  scape_settings settings = SCAPE_SETTINGS_INITIALIZER;
+  scape_settings settings = without_warm_up();
   scape_tensor tensors[tensor_count];
   float weights[2][model_length];
   settings.ranks_per_node = ranks_per_node;
@@ -44,7 +43,7 @@ void test_other_rates(c_rank const* self, int ranks_per_node, int delay) {
 }
 
 void test_bad_checkpoints(c_rank const* self, char const* folder) {
-  scape_settings const settings = SCAPE_SETTINGS_INITIALIZER;
+  scape_settings const settings = without_warm_up();
   scape_tensor tensors[tensor_count];
   int64_t step = 0;
   list_tensors(self, SCAPE_FLOAT32, tensors);
@@ -102,34 +101,23 @@ void test_other_shapes(c_rank const* self, char const* folder) {
   settings.allow_reshape = true;
   check(load_reshaped(self, folder, width, &settings));
   expect_warnings(self, rank_count, "now has 12 rows and 21 columns");
-
-  // The settings of 0.6.0 end before allow_reshape, and that release refused no reshape.
-  size_t const old_size = offsetof(scape_settings, allow_reshape);
-  scape_settings* const old = calloc(1, sizeof(scape_settings));
-  expect_true(old != NULL, "memory");
-  check(scape_init_settings(old, old_size));
-  check(load_reshaped(self, folder, width, old));
-  expect_warnings(self, rank_count, "now has 12 rows and 21 columns");
-  free(old);
 }
 
 void test_initializers(void) {
   scape_settings const recommended = SCAPE_SETTINGS_INITIALIZER;
   scape_settings s;
   scape_tensor t;
-  size_t const old_size = offsetof(scape_settings, allow_reshape);
   s.allow_reshape = true;
-  check(scape_init_settings(&s, old_size));
-  expect_true(s.size == old_size && s.allow_reshape, "nothing written beyond the size");
   check(scape_init_settings(&s, sizeof(s)));
   expect_true(s.size == sizeof(s) && !s.allow_reshape && s.beta1 == recommended.beta1 &&
+                  s.ramp_steps == SCAPE_DEFAULT_RAMP &&
                   s.timeout_seconds == recommended.timeout_seconds,
               "the recommended settings");
   check(scape_init_tensor(&t, sizeof(t), "bias", &s, 2, 1, 3));
   expect_true(t.size == sizeof(t) && t.weights == &s && t.layers == 2 && t.columns == 3 &&
                   t.lr_scale == 1 && t.decay_scale == 0 && t.master_weights == NULL,
               "the defaults of a bias");
-  expect_status(scape_init_settings(&s, old_size - 8), SCAPE_BAD_ARGUMENT, "`size` of settings");
+  expect_status(scape_init_settings(&s, sizeof(s) - 8), SCAPE_BAD_ARGUMENT, "`size` of settings");
   expect_status(scape_init_settings(NULL, sizeof(s)), SCAPE_BAD_ARGUMENT, "settings is NULL");
   expect_status(scape_init_tensor(&t, sizeof(t) + 8, "", &s, 1, 1, 1), SCAPE_BAD_ARGUMENT,
                 "`size` of tensor");

@@ -41,6 +41,11 @@ namespace scape::testing {
 template <class Backend>
 std::vector<int> const lags = Backend::cuda ? std::vector{1} : std::vector{0, 1, 2, 3, 4};
 
+//! These offsets in a saved state lie behind the magic, the version, rank, ranks and lag.
+inline constexpr std::size_t step_at = 36, flags_at = step_at + 24;
+
+inline bool is_of_failed_step(std::string const& saved) { return saved.at(flags_at) == 2; }
+
 //! In the middle of a ramp.
 inline sparse_optimizer_options checkpoint_options(int lag, wire format = wire::float4) {
   sparse_optimizer_options o;
@@ -387,7 +392,7 @@ TEST_CASE_TEMPLATE("failure: a step that failed half-way is saved, but not conti
     };
     CHECK(refuses([&] { train(r, 0, 4, 5); }));
     CHECK(refuses([&] { r.optimizer.synchronize(r.ctx), train(r, 0, 4, 5); }));
-    CHECK(r.saved()[detail::checkpoint_magic.size()] == detail::interrupted_checkpoint_version);
+    CHECK(is_of_failed_step(r.saved()));
     CHECK_NOTHROW(r.load(text));
     if (!Backend::cuda) CHECK(r.saved() == text);  // which asks the communicator there
   };

@@ -56,7 +56,6 @@ class forged_state {
   std::string text_;
   std::size_t header_ = 8;
 };
-constexpr std::size_t step_at = 36;  // behind the magic, the version, rank, ranks and lag
 
 //! Rank 0 of 1, whose messages are lost from some time on.
 struct lossy_communicator : scape::self_communicator {
@@ -86,8 +85,7 @@ TEST_CASE("a state that lost a mask is saved as that of a failed step") {
     r.step(integer_gradient(3, 0, 0, 200));
     comm.lost = true;
     CHECK_THROWS_AS(loads ? r.load("no state") : r.optimizer.synchronize(r.ctx), scape::error);
-    CHECK(r.saved()[scape::detail::checkpoint_magic.size()] ==
-          scape::detail::interrupted_checkpoint_version);
+    CHECK(is_of_failed_step(r.saved()));
   }
 }
 
@@ -111,14 +109,14 @@ TEST_CASE("a file that lies, with hashes that are right, is refused") {
                              std::string_view part = "load") {
       return raises<scape::checkpoint_error>([&] { r.load(file.with(byte, value)); }, {part});
     };
-    REQUIRE(file.header() == 131);
+    REQUIRE(file.header() == 147);
     std::uint64_t const most = std::numeric_limits<std::int64_t>::max();
     for (auto const value : {most, most - 1, most / 2, most + 1, ~std::uint64_t{0}}) {
       CHECK(refused(step_at, value, "which cannot be"));
       CHECK(refused(step_at + 8, value, "which cannot be"));
-      // Rank, ranks, lag; the lengths of "adams" and "parameters" around the number of tensors;
-      // the tensor's length, the three boundaries and beta1.
-      for (auto const byte : {12, 20, 28, 52, 65, 73, 91, 99, 107, 115, 123}) {
+      // Rank, ranks, lag, buckets, flags; the lengths of "adams" and "parameters" around the number
+      // of tensors; the tensor's length, the three boundaries and beta1.
+      for (auto const byte : {12, 20, 28, 52, 60, 68, 81, 89, 107, 115, 123, 131, 139}) {
         CHECK(refused(static_cast<std::size_t>(byte), value));
       }
       // Behind the hash: the number of parts, the length of "residual" and the part's size.
@@ -126,6 +124,10 @@ TEST_CASE("a file that lies, with hashes that are right, is refused") {
       CHECK(refused(file.header() + 16, value, "a text is too long"));
       CHECK(refused(file.header() + 32, value, "the size of a part"));
     }
+    CHECK(refused(flags_at, 8, "the flags in the file are unknown"));
+    CHECK(refused(flags_at, 3, "the flags in the file are unknown"));
+    for (std::uint64_t const version : {5U, 23U})  // The rank follows in the same word.
+      CHECK(refused(8, version, "expected 6 to 22"));
     // The last word of the masks belongs to the 36 elements of the second shard.
     CHECK(refused(file.size() - 16, ~std::uint64_t{0}, "beyond the end of a shard"));
     CHECK(refused(file.size() - 16, std::uint64_t{1} << 36, "beyond the end of a shard"));
@@ -146,7 +148,7 @@ TEST_CASE("a small file that speaks of many ranks takes no more memory than it h
     text += value;
   };
   add(scape::detail::checkpoint_version);
-  for (std::int64_t const x : {0, int{ranks}, 1, 3, 0}) add(x);  // rank, ranks, lag, steps
+  for (std::int64_t const x : {0, int{ranks}, 1, 3, 0, 1, 0}) add(x);  // from rank to flags
   add_text("adams");
   add(std::int64_t{1});
   add_text("parameters");

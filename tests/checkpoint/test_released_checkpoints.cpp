@@ -15,6 +15,7 @@
 #include <scape/scape.hpp>
 
 #include "support/bucket_rig.hpp"
+#include "support/oldest_format.hpp"
 #include "support/raises.hpp"
 #include "support/released_checkpoint.hpp"
 #include "support/sweep.hpp"
@@ -85,7 +86,8 @@ void check_load(fixture const& f, int ranks, bool from_folder) {
     t.put(t.opt.ages(), got.ages);
     std::ranges::copy(t.opt.residual(), residuals[t.rank()].begin());
     // This covers the quantization error of the weights, which has no accessor.
-    if (f.is("ea9d5b1") && ranks == savers) CHECK((t.saved() == f.streams[t.rank()]));
+    if (f.is("ea9d5b1") && ranks == savers)
+      CHECK((in_oldest_format(t.saved()) == f.streams[t.rank()]));
     if (t.rank() == 0) got.weights = t.weights;
     for (std::size_t i = 0; i < later_steps; ++i) {
       auto const before = t.weights;
@@ -251,13 +253,17 @@ TEST_CASE("format 2 files of another rule, lag, model or run are refused") {
     trainer<adamw> other{t.comm, f, layout(n, 3)};
     CHECK(refused(other, "fingerprint"));
   });
+  auto mixed = f.streams;
+  mixed[1] = fixture({"c2d1980/dense-adamw", 1, 30}).streams[1];
+  on_fixture(1, f, [&](auto& t) {
+    CHECK(raises<checkpoint_error>([&] { t.load_streams(mixed); }, {"different optimizers"}));
+  });
   f.options.lag = 2;
   on_fixture(2, f, [&](auto& t) { CHECK(refused(t, "the lag in the file is 1")); });
   f.streams = fixture({"ea9d5b1/adamw-lag2", 2, 31}).streams;
   f.streams[1] = fixture({"c2d1980/cuda-adamw-lag2", 2, 7}).streams[1];
   on_fixture(1, f, [&](auto& t) {
-    CHECK(raises<checkpoint_error>([&] { t.load_streams(f.streams); },
-                                   {"different format versions"}));
+    CHECK(raises<checkpoint_error>([&] { t.load_streams(f.streams); }, {"different formats"}));
   });
 }
 
@@ -326,11 +332,11 @@ TEST_CASE("format 2 sets beside a training that restarted from step 0 are kept a
   fixture const old(format2_adamw), f({"ea9d5b1/adamw-lag2", 2, 31});
   fs::copy(old.copy.path, f.copy.path);
   on_fixture(3, f, [&](auto& t) {
-    auto const [set, passed_over] = t.load().value();
-    CHECK(set.step == 31);
-    CHECK(passed_over.find("step-59.rank-0-of-3.scape") != std::string::npos);
+    auto const loaded = t.load().value();
+    CHECK(loaded.set.step == 31);
+    CHECK(loaded.passed_over.find("step-59.rank-0-of-3.scape") != std::string::npos);
     t.step_and_save(3);
-    CHECK(t.folder.load(t.ctx, t.opt, t.weights, 33).value().step == 33);
+    CHECK(t.folder.load(t.ctx, t.opt, t.weights, 33).value().set.step == 33);
   });
   CHECK(checkpoint_directory(f.copy.path).sets().front() == format2_set);
 }
@@ -340,27 +346,11 @@ TEST_CASE("a corrupt newer set falls back on format 2, and an incomplete one is 
   checkpoint_directory const folder(f.copy.path);
   auto const newer = folder.path({1, 70, 5, 1}, 0);
   write(newer, "corrupt");
-  on_fixture(2, f, [&](auto& t) { CHECK(t.load() == format2_set); });
+  on_fixture(2, f, [&](auto& t) { CHECK(t.load().value().set == format2_set); });
   fs::remove(newer);
   fs::remove(folder.path(format2_set, 1));
   on_fixture(2, f, [&](auto& t) {
     CHECK(raises<checkpoint_error>([&] { t.load(); }, {"step-59.rank-1-of-3.scape' is missing"}));
-  });
-}
-
-TEST_CASE("load() returns what programs of either release expect") {
-  fixture const f(format2_adamw);
-  on_fixture(1, f, [&](auto& t) {
-    std::optional<checkpoint_set> const as_set = t.load();
-    CHECK(as_set == format2_set);
-    std::optional<loaded_checkpoint> loaded = t.load();
-    REQUIRE(loaded == t.folder.newest());
-    CHECK(loaded->step == 59);
-    CHECK(loaded->ranks == savers);
-    auto& [set, passed_over] = *loaded;
-    CHECK(&set == &loaded->set);
-    CHECK(passed_over.empty());
-    CHECK(fs::exists(t.folder.path(*loaded, 2)));
   });
 }
 

@@ -22,8 +22,8 @@
 #include <string>
 #include <utility>
 
-#include <scape/detail/base/fnv1a.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
+#include <scape/detail/checkpoint/migrations/fnv_records.hpp>
 #include <scape/detail/update/eigenbasis.hpp>
 #include <scape/error.hpp>
 #include <scape/optim/options.hpp>
@@ -116,7 +116,7 @@ class rotated_adam {
   //! - 64-bit words: the version, rows and columns, whether the left and the right side are
   //!   rotated, the source, steps and refreshes, and whether the bases exist;
   //! - row-major floats: M, v, and then each side's basis and covariance estimate;
-  //! - the XXH64 hash of all preceding bytes (FNV-1a in version 1).
+  //! - the XXH64 hash of all preceding bytes.
   void save(std::ostream& out) const {
     detail::hashing_writer to("rotated_adam::save", out);
     to.write(magic);
@@ -135,13 +135,8 @@ class rotated_adam {
     detail::hashing_reader from(op, in);
     if (from.value(std::array<char, 8>{}) != magic) from.fail("this is no saved rotated_adam");
     auto const version = from.value(std::uint64_t{});
-    if (version == 1) {
-      detail::fnv1a hash;
-      hash.add(std::as_bytes(std::span(magic)));
-      hash.add(version);
-      detail::basic_hashing_reader<detail::fnv1a> old(op, in, hash);
-      return read_state(old);
-    }
+    if (auto old = detail::migrations::rotated_adam_reader(op, in, magic, version))
+      return read_state(*old);
     from.expect_same("the format version", version, format_version);
     read_state(from);
   }

@@ -5,7 +5,6 @@
 //! 64-bit FNV-1a, eight bytes to a round. Each round is a bijection of the state, so a change
 //! inside one eight-byte piece always changes the hash.
 
-#include <bit>
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
@@ -33,18 +32,5 @@ class fnv1a {
  private:
   std::uint64_t hash_ = 0xcbf29ce484222325U;
 };
-
-//! Checkpoint format 2 identifies a model by this hash of its layout's size and spans.
-template <class Spans>
-[[nodiscard]] std::uint64_t model_hash(std::int64_t size, Spans const& spans) noexcept {
-  fnv1a hash;
-  hash.add(static_cast<std::uint64_t>(size));
-  for (auto const& s : spans) {
-    hash.add(static_cast<std::uint64_t>(s.length));
-    hash.add(static_cast<std::uint64_t>(s.policy));
-    hash.add(std::bit_cast<std::uint64_t>(s.density.value_or(-1.0)));
-  }
-  return hash.value();
-}
 
 }  // namespace scape::detail

@@ -32,8 +32,9 @@ struct description {
   float gradient_divisor = 1;
   int block_length = 1;
   std::int64_t adamw_steps = 0;  //!< Above 0, the optimizer starts from `moments`.
-  bool allow_reshape = true;
+  bool allow_reshape = false;
   bool restarts_after_failure = false;
+  bool has_default_warm_up = false;  //!< See binding_choices.
   checkpoint_disk disk = checkpoint_disk::shared;
 
   // These three have one entry per span.
@@ -116,7 +117,8 @@ class typed_optimizer final : public rank_optimizer {
     auto& state = internals::part_state(optimizer_);
     state.bind({.follows_first_rate = true,
                 .refuses_swapped_shapes = !d.allow_reshape,
-                .restarts_after_failure = d.restarts_after_failure});
+                .restarts_after_failure = d.restarts_after_failure,
+                .has_default_warm_up = d.has_default_warm_up});
     if (d.adamw_steps > 0) {
       start_from_adamw(state.who("create"), state, d.adamw_steps, std::span(d.moments),
                        std::span(std::as_const(weights_)));

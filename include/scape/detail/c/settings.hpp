@@ -16,6 +16,7 @@
 #include <scape/detail/c/rank_optimizer.hpp>
 #include <scape/detail/c/status.hpp>
 #include <scape/detail/c/structs.hpp>
+#include <scape/detail/primitives/damping_plan.hpp>
 #include <scape/optim/recipe.hpp>
 
 namespace scape::detail::c {
@@ -47,11 +48,8 @@ template <class Options>
   return options;
 }
 
-//! The fields that the caller's settings lack get the values that keep their release's behaviour.
 [[nodiscard]] inline scape_settings read_settings(caller op, scape_settings const* given) {
-  scape_settings earlier = SCAPE_SETTINGS_INITIALIZER;
-  earlier.allow_reshape = true;
-  return read_struct(op, given, "settings", earlier);
+  return read_struct<scape_settings>(op, given, "settings", SCAPE_SETTINGS_INITIALIZER);
 }
 
 inline void use_recipe(caller op, scape_settings* given, scape_recipe name) {
@@ -75,13 +73,18 @@ inline void use_recipe(caller op, scape_settings* given, scape_recipe name) {
   expect(s.dtype == SCAPE_FLOAT32 || s.dtype == SCAPE_BFLOAT16, op,
          "dtype is neither SCAPE_FLOAT32 nor SCAPE_BFLOAT16");
   expect(s.buckets >= 1, op, concat({"buckets is ", s.buckets, ", expected at least 1"}));
+  expect_directions(op, s.damping);  // The C++ options would take -1 for their default.
   expect(s.adamw_steps >= 0, op, "adamw_steps is negative");
   expect(!s.bfloat16_node_sums || s.ranks_per_node != 1, op,
          "bfloat16_node_sums needs nodes; set ranks_per_node");
   expect(!s.overlap_node_sums || s.ranks_per_node != 1, op,
          "overlap_node_sums needs nodes; set ranks_per_node");
+  // A geometric warm-up cannot end at density 0.
+  bool const warms_up = s.ramp_steps == SCAPE_DEFAULT_RAMP && s.damping > 0 && s.density > 0;
+  auto ramp_steps = s.ramp_steps;
+  if (ramp_steps == SCAPE_DEFAULT_RAMP) ramp_steps = warms_up ? default_ramp_steps : -1;
   return {.options = {.density = s.density,
-                      .ramp_steps = s.ramp_steps,
+                      .ramp_steps = ramp_steps,
                       .beta1 = s.beta1,
                       .beta2 = s.beta2,
                       .epsilon = s.epsilon,
@@ -102,6 +105,7 @@ inline void use_recipe(caller op, scape_settings* given, scape_recipe name) {
           .adamw_steps = s.adamw_steps,
           .allow_reshape = s.allow_reshape,
           .restarts_after_failure = s.restarts_after_failure,
+          .has_default_warm_up = warms_up,
           .disk = s.checkpoint_per_site ? checkpoint_disk::per_site : checkpoint_disk::shared};
 }
 

@@ -20,13 +20,12 @@
 
 namespace scape::detail::c {
 
-//! A struct's size in the first release that had it, and its initializer macro.
+//! The end of a struct's last field in the oldest header that is accepted, and its initializer.
 template <class Struct>
 struct c_struct;
 template <>
 struct c_struct<scape_settings> {
-  static constexpr auto first_size =
-      offsetof(scape_settings, startup_timeout_seconds) + sizeof(double);
+  static constexpr auto first_size = offsetof(scape_settings, checkpoint_per_site) + sizeof(bool);
   static constexpr auto initializer = "SCAPE_SETTINGS_INITIALIZER";
 };
 template <>

@@ -80,7 +80,6 @@ class communicator_source {
     int target = -1, targets = 0;
     int source = -1, sources = 0;
     model_part part = {};
-    std::uint32_t version = 0;
     std::uint64_t header_bytes = 0, header_hash = 0;
     by_section<std::array<char, 32>> names = {};
     by_section<std::size_t> elements = {}, sizes = {};  // bytes
@@ -143,7 +142,7 @@ class communicator_source {
     hashing_writer to(who_, out);
     auto header = own_->header;
     header.rank = 0;
-    write_header(to, header.version, header);
+    write_header(to, header);
     return out.str();
   }
   [[nodiscard]] offer own_offer(std::string const& header) const {
@@ -158,7 +157,6 @@ class communicator_source {
     result.source = own_->part.file_of(static_cast<int>(own_->header.rank));
     result.sources = own_->ranks();
     result.part = own_->part;
-    result.version = own_->header.version;
     result.header_bytes = header.size();
     xxh64 hash;
     hash.add(std::as_bytes(std::span(header)));
@@ -249,7 +247,7 @@ class communicator_source {
     for (auto const speaker : speakers_) {
       std::istringstream in(texts[at(speaker)]);
       hashing_reader from(who_, in);
-      headers.push_back(read_header(from, offers_[at(speaker)].version));
+      headers.push_back(read_header(from, checkpoint_version));
     }
     loader_->set_lost(lost());
     arrays_.resize(holders_.size());

@@ -63,18 +63,6 @@ struct checkpoint_folder {
     fail_checkpoint(who, "no checkpoint can be used in '" + path.string() + "': " + why +
                              "; restore the files, or empty the folder to start from step 0");
   }
-  //! Adds a warning to `result` for each checkpoint in the old format 2 that has a later step than
-  //! the checkpoint that was loaded.
-  void note_later_format2(checkpoint_listing const& there, std::int64_t last,
-                          loaded_checkpoint& result) const {
-    if (is_format2(result.set)) return;
-    for (auto const& set : there.complete(last)) {
-      if (!is_format2(set) || set.step <= result.set.step) continue;
-      result.passed_over +=
-          (result.passed_over.empty() ? "'" : "; '") + file(set, 0).string() +
-          "' has a later step in an older format; move the run-* files away to continue from it";
-    }
-  }
   //! Given every rank's report on reading `set`, returns why the set is unusable, or "" if it is
   //! intact.
   [[nodiscard]] std::string why_unusable(checkpoint_set const& set,

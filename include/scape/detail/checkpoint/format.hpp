@@ -2,30 +2,16 @@
 #pragma once
 
 //! @file
-//! Formats 6 to 21, in which an optimizer's state is saved, one file per rank.
+//! The format in which an optimizer's state is saved, one file per rank. migrations/ reads the
+//! files of earlier releases.
 //!
 //! A file is little-endian, and all numbers except the version have 64 bits. The header holds
-//! "scapeopt" and the version (32 bits); the rank, the number of ranks P, the lag, the steps and
-//! the skipped steps; the update rule's name; the number of tensors, and the name and length of
-//! each; the P + 1 shard boundaries; beta1; and a hash of all preceding bytes. The sections follow,
-//! each with its name and size in bytes, and then a hash of the whole. A string is stored as its
-//! length and its bytes, and hashes are XXH64. Data is used only after the layout and hash checks
-//! pass.
-//!
-//! Format 7 is written only for several buckets or a bfloat16 residual. The number of buckets B
-//! follows the skipped steps, and there are B P + 1 boundaries: see geometry/buckets.hpp.
-//!
-//! Format 8 has the header of format 7. Instead of the rank's error-feedback residual, it stores
-//! the rank's shard of the mean of all residuals. It also stores only that shard of each mask.
-//!
-//! Format 9 stores the state after a failed step. It is format 7 with the sharded masks of format
-//! 8, and holds no delayed update. The ranks' step counts may differ, and lost ranks have no file.
-//!
-//! Formats 10 to 13 are formats 6 to 9 with a section that some release before 0.5 would silently
-//! skip. The higher version number makes those releases reject the file instead of losing data.
-//!
-//! Formats 18 to 21 are formats 6 to 9 with damping. Release 0.6 wrote a shorter section for it as
-//! formats 14 to 17: see stored_damping.hpp.
+//! "scapeopt" and the version (32 bits); the rank, the number of ranks P, the lag, the steps, the
+//! skipped steps, the number of buckets B and the state_flags; the update rule's name; the number
+//! of tensors, and the name and length of each; the B P + 1 shard boundaries (see
+//! geometry/buckets.hpp); beta1; and a hash of all preceding bytes. The sections follow, each with
+//! its name and size in bytes, and then a hash of the whole. A string is stored as its length and
+//! its bytes, and hashes are XXH64. Data is used only after the layout and hash checks pass.
 //!
 //! The functions are templates so that only a program that saves or loads compiles them.
 
@@ -43,6 +29,8 @@
 
 #include <scape/detail/checkpoint/hashing_stream.hpp>
 #include <scape/detail/checkpoint/in_flight.hpp>
+#include <scape/detail/checkpoint/migrations/formats6to21.hpp>
+#include <scape/detail/checkpoint/state_flags.hpp>
 #include <scape/detail/geometry/node_parts.hpp>
 #include <scape/detail/host/runtime.hpp>
 #include <scape/error.hpp>
@@ -58,9 +46,10 @@ struct checkpoint_header {
   std::int64_t step = 0;
   std::int64_t skipped = 0;
   double beta1 = 0;  //!< the residual stores gradients multiplied by 1 - beta1
-  //! Whether rest_section holds full master weights, as format 2 stored them, instead of their
-  //! difference from the model's weights. See master_weights.hpp.
+  //! Whether rest_section holds full master weights instead of their difference from the model's
+  //! weights. See master_weights.hpp.
   bool whole_master_weights = false;
+  bool warms_up = false;  //!< See state_flags.
 };
 
 //! Section names. rest_section holds the weights' quantization error: the owner's exact weights
@@ -116,25 +105,11 @@ struct checkpoint_section {
 };
 
 inline constexpr magic_bytes checkpoint_magic = {'s', 'c', 'a', 'p', 'e', 'o', 'p', 't'};
-inline constexpr std::uint32_t checkpoint_version = 6, bucket_checkpoint_version = 7;
-inline constexpr std::uint32_t mean_checkpoint_version = 8, nameless_checkpoint_version = 2;
-inline constexpr std::uint32_t interrupted_checkpoint_version = 9;
-inline constexpr std::uint32_t latest_checkpoint_version = 21;
-//! Adding this offset to formats 6 to 9 gives formats 10 to 13, and so on.
-inline constexpr std::uint32_t extended_version_offset = 4;
-
-//! Returns how much the format version is raised when a file contains `section`, so that older
-//! releases reject the file instead of misreading it.
-[[nodiscard]] inline std::uint32_t version_offset_of(std::string_view section) noexcept {
-  if (section == damping_section) return 3 * extended_version_offset;
-  bool const is_original =
-      section != master_section && stored_flight::kind_of(section) == stored_flight::none;
-  return is_original ? 0 : extended_version_offset;
-}
+inline constexpr std::uint32_t checkpoint_version = 22;
 
 //! The header of one file. The loader validates it.
 struct stored_header {
-  std::uint32_t version = 0;  //!< read_header() maps formats 10 to 21 to their base formats 6 to 9
+  state_flags flags = {};
   std::int64_t rank = 0;
   std::int64_t lag = 0;
   std::int64_t step = 0;
@@ -142,12 +117,12 @@ struct stored_header {
   std::vector<std::int64_t> boundaries = {};  //!< the shard boundaries of the job that saved
   double beta1 = 0;
   std::int64_t ranks = 0;
-  // Format 2 does not store the next three fields.
   std::string rule = {};
   std::vector<std::string> names = {};
   std::vector<std::int64_t> lengths = {};
-  //! Only in format 2: written by dense_optimizer, so the file holds only moments.
-  bool dense = false;
+  //! Above 0, it identifies a migration that supplies whole sections. It is not stored, and is
+  //! equal for all files of a checkpoint.
+  int migration = 0;
 };
 
 //! One rank's state, organized like a checkpoint file. The sections point into the optimizer's
@@ -161,25 +136,12 @@ struct state_view {
   [[nodiscard]] int ranks() const noexcept { return static_cast<int>(header.ranks) * part.count; }
 };
 
-//! The oldest format that can hold a state.
-template <class = void>
-[[nodiscard]] std::uint32_t version_for(stored_header const& header,
-                                        std::span<checkpoint_section const> sections) {
-  if (header.version == interrupted_checkpoint_version) return header.version;
-  bool newer = std::ssize(header.boundaries) - 1 > header.ranks;
-  for (auto const& section : sections) {
-    if (section.name == mean_section) return mean_checkpoint_version;
-    newer = newer || (section.kind == spread::summed && section.element != sizeof(float));
-  }
-  return newer ? bucket_checkpoint_version : checkpoint_version;
-}
-
 //! Writes the header after magic and version.
 template <class Writer>
-void write_header(Writer& to, std::uint32_t version, stored_header const& header) {
+void write_header(Writer& to, stored_header const& header) {
   to.write(std::array{header.rank, header.ranks, header.lag, header.step, header.skipped});
-  if (version != checkpoint_version)
-    to.value(std::int64_t{(std::ssize(header.boundaries) - 1) / header.ranks});
+  to.value(std::int64_t{(std::ssize(header.boundaries) - 1) / header.ranks});
+  to.value(header.flags.bits());
   to.text(header.rule);
   to.value(std::int64_t{std::ssize(header.names)});
   for (std::size_t t = 0; t < header.names.size(); ++t) {
@@ -191,18 +153,14 @@ void write_header(Writer& to, std::uint32_t version, stored_header const& header
   to.hash();
 }
 
-//! Writes one rank's state to `out`. The format version is version_for() plus the largest
-//! version_offset_of() among the sections.
+//! Writes one rank's state to `out`.
 template <class = void>
 void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
                      std::span<checkpoint_section const> sections) {
-  auto const version = version_for(header, sections);
   hashing_writer to(who, out);
   to.write(checkpoint_magic);
-  std::uint32_t offset = 0;
-  for (auto const& section : sections) offset = std::max(offset, version_offset_of(section.name));
-  to.value(version + offset);
-  write_header(to, version, header);
+  to.value(checkpoint_version);
+  write_header(to, header);
   auto const says_something = [](checkpoint_section const& section) {
     return (section.name != rates_section && section.name != history_section) ||
            std::ranges::any_of(section.bytes, [](std::byte b) { return b != std::byte{}; });
@@ -218,25 +176,32 @@ void save_checkpoint(caller who, std::ostream& out, stored_header const& header,
   to.hash();
 }
 
+template <class Reader>
+std::pair<std::int64_t, state_flags> read_buckets_and_flags(Reader& from) {
+  auto const buckets = from.number();
+  return {buckets, state_flags::read(from)};
+}
+
 //! Reads the header that follows the magic and the version. If `ranks` is given, the file must have
 //! that many ranks. `tensors` is the expected tensor count, and serves only to bound how much a
 //! corrupt file can make this function read.
 template <class Reader>
 stored_header read_header(Reader& from, std::uint32_t version, std::optional<int> ranks = {},
                           std::optional<std::int64_t> tensors = {}) {
-  if (version < checkpoint_version || version > latest_checkpoint_version) {
+  if (version < migrations::first_named_format || version > checkpoint_version) {
     from.fail("the format version in the file is " + std::to_string(version) + ", expected " +
-              std::to_string(checkpoint_version) + " to " +
-              std::to_string(latest_checkpoint_version) +
-              (version > latest_checkpoint_version ? "; a later release may have written it" : ""));
+              std::to_string(migrations::first_named_format) + " to " +
+              std::to_string(checkpoint_version) +
+              (version > checkpoint_version ? "; a later release may have written it" : ""));
   }
-  while (version > interrupted_checkpoint_version) version -= extended_version_offset;
   auto const [rank, size, lag, step, skipped] = from.value(std::array<std::int64_t, 5>{});
   if (ranks) from.expect_same("the number of ranks", size, std::int64_t{*ranks});
-  auto const buckets = version == checkpoint_version ? 1 : from.number();
+  auto const [buckets, flags] = version == checkpoint_version
+                                    ? read_buckets_and_flags(from)
+                                    : migrations::read_buckets_and_flags(from, version);
   if (size < 1 || size > max_shards || buckets < 1 || buckets > max_buckets)
     from.fail("the file's number of ranks or of buckets is out of range");
-  stored_header header{version, rank, lag, step, skipped, {}, 0, size, from.text()};
+  stored_header header{flags, rank, lag, step, skipped, {}, 0, size, from.text()};
   auto const count = from.number();
   if (count < 0 || (tensors && count > *tensors + 10'000)) {
     from.fail("the file has " + std::to_string(count) + " tensors, expected " +

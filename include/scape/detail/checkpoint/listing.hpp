@@ -22,6 +22,7 @@
 
 #include <scape/checkpoint_set.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
+#include <scape/detail/checkpoint/migrations/runless_sets.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
@@ -29,16 +30,12 @@ namespace scape::detail {
 //! For each set, the ranks whose files exist.
 using checkpoint_files = std::map<checkpoint_set, std::set<int>>;
 
-[[nodiscard]] inline bool is_format2(checkpoint_set const& set) noexcept {
-  return set.run == 0 && set.ranks > 0;
-}
-
 struct checkpoint_run {
   std::int64_t number = 0;  //!< 0 until the run begins
   std::uint32_t id = 0;
   checkpoint_set loaded = {};  //!< the checkpoint from which the run resumed
   checkpoint_files seen = {};  //!< the files that were in the folder when the run began
-  bool migrated = false;       //!< the training has loaded a format 2 set
+  bool migrated = false;       //!< the training has loaded a set of migrations/runless_sets.hpp
   std::int64_t saved = 0;      //!< the last step that the run saved
   std::uint64_t job = 0;       //!< the lineage's id of the ranks that saved it
 
@@ -46,11 +43,9 @@ struct checkpoint_run {
     return number > 0 && set.run == number && set.id == id;
   }
   //! Whether this run may delete `set`: either the run wrote it, or it has gained no file since the
-  //! run began. A format 2 set may be deleted only if this training resumed from format 2. Release
-  //! 0.2b ignored such sets and restarted at step 0, so they may be the only copy of a longer
-  //! training.
+  //! run began. A runless set may be deleted only if this training resumed from one.
   [[nodiscard]] bool may_delete(checkpoint_set const& set, std::set<int> const& ranks) const {
-    if (is_format2(set) && !migrated) return false;
+    if (migrations::is_runless(set) && !migrated) return false;
     auto const before = seen.find(set);
     return owns(set) || (before != seen.end() && std::ranges::includes(before->second, ranks));
   }
@@ -76,7 +71,7 @@ inline constexpr std::int64_t most_checkpoint_runs = std::int64_t{1} << 53;
 inline constexpr std::string_view first_save_marker = "first-save-in-progress";
 
 [[nodiscard]] inline std::string checkpoint_file_name(checkpoint_set const& set, int rank) {
-  auto const run = is_format2(set)
+  auto const run = migrations::is_runless(set)
                        ? std::string()
                        : "run-" + std::to_string(set.run) + "-" + std::to_string(set.id) + ".";
   return run + "step-" + std::to_string(set.step) + ".rank-" + std::to_string(rank) + "-of-" +
@@ -125,19 +120,6 @@ struct checkpoint_listing {
     return result;
   }
 
-  //! Returns the newest set that matches a `{step, ranks}` pair, and prefers a complete set. If no
-  //! set matches, returns the format 2 set with that step and number of ranks.
-  [[nodiscard]] checkpoint_set resolve(checkpoint_set const& pair) const {
-    checkpoint_set found{.step = pair.run, .ranks = static_cast<int>(pair.step)};
-    for (auto const& [set, ranks] : sets) {
-      if (set == pair) found = set;
-    }
-    for (auto const& set : complete()) {
-      if (set == pair) found = set;
-    }
-    return found;
-  }
-
   //! For a folder without a complete set, describes the sign that it once held a checkpoint, such
   //! as a set with a missing file. Returns "" if it is safe to start from step 0.
   [[nodiscard]] std::string why_not_empty() const {
@@ -146,7 +128,7 @@ struct checkpoint_listing {
     }
     for (auto entry = sets.rbegin(); entry != sets.rend(); ++entry) {
       auto const& [set, ranks] = *entry;
-      if (first_save && !is_format2(set)) continue;
+      if (first_save && !migrations::is_runless(set)) continue;
       int missing = 0;
       while (ranks.contains(missing)) ++missing;
       return "'" + checkpoint_file_name(set, missing) + "' is missing";
@@ -172,8 +154,7 @@ struct checkpoint_listing {
     // Recognizes a checkpoint's name followed by an extra suffix, such as .tmp or .gz.
     auto const suffixed = parse_checkpoint_file_name(stem);
     if (file.extension() == ".tmp") {
-      // Release 0.2a did not lock its temporary files, so nobody can tell that one is abandoned.
-      if (suffixed && !is_format2(suffixed->first) && !run.owns(suffixed->first)) {
+      if (suffixed && !migrations::is_runless(suffixed->first) && !run.owns(suffixed->first)) {
         result.unfinished.push_back(entry->path());
       }
       continue;

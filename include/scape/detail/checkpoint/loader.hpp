@@ -147,8 +147,7 @@ class basic_checkpoint_loader {
       expect_rule(*this, file, header_.rule);
     } else {
       there.runs = part_runs(model_->size(), part, static_cast<int>(there.runs.size()));
-      if (file.version != nameless_checkpoint_version)
-        expect_model(*this, file, header_.rule, *model_, lengths_within(*model_, there.runs));
+      expect_model(*this, file, header_.rule, *model_, lengths_within(*model_, there.runs));
     }
     expect_same("the rank", file.rank, source / part.count);
     expect_same("the lag", file.lag, header_.lag);
@@ -164,7 +163,7 @@ class basic_checkpoint_loader {
     if (!plan_) begin(file, there);
     accept_progress(file);
     accept_part(there);
-    ranks_[at(source)].version = file.version;
+    ranks_[at(source)].has_all_masks = file.flags.has_all_masks();
     ranks_[at(source)].unit = static_cast<float>((1 - header_.beta1) / (1 - file.beta1));
   }
   //! Whether this rank needs any data from old rank `source`. describe() must have seen a rank with
@@ -300,7 +299,7 @@ class basic_checkpoint_loader {
   }
   [[nodiscard]] bool is_interrupted() const noexcept { return interrupted_; }
   [[nodiscard]] std::vector<int> const& lost_ranks() const noexcept { return lost_; }
-  [[nodiscard]] bool has_mean() const noexcept { return version_ == mean_checkpoint_version; }
+  [[nodiscard]] bool has_mean() const noexcept { return has_mean_; }
   [[nodiscard]] geometry const& old_part(int source) const { return part_of(source).where; }
   //! Returns the ranges of the model that `part` covered in the old job, even if describe() has not
   //! seen that part.
@@ -344,7 +343,7 @@ class basic_checkpoint_loader {
 
  private:
   struct old_rank {
-    std::uint32_t version = 0;
+    bool has_all_masks = true;
     unsigned opened = 0;  // bit s is set once section s has been opened
     float unit = 1;       // rescales this rank's residual from the saved beta1 to the new one
     std::vector<mask_word> masks = {};  // collects the pieces until all have arrived
@@ -386,7 +385,7 @@ class basic_checkpoint_loader {
     return length;
   }
   [[nodiscard]] bool has_all_masks(int source) const noexcept {
-    return ranks_[at(source)].version < mean_checkpoint_version;
+    return ranks_[at(source)].has_all_masks;
   }
   [[nodiscard]] std::int64_t slots() const noexcept { return header_.lag > 1 ? header_.lag : 1; }
   //! The index of a section, or the number of sections if the optimizer has none of that name.
@@ -399,9 +398,10 @@ class basic_checkpoint_loader {
   void begin(stored_header const& file, geometry const& there) {
     header_.step = file.step;
     header_.skipped = file.skipped;
-    version_ = file.version;
-    interrupted_ = interrupted_ || version_ == interrupted_checkpoint_version;
-    dense_ = file.dense;
+    header_.warms_up = file.flags.warms_up;
+    has_mean_ = file.flags.mean_residual;
+    interrupted_ = interrupted_ || file.flags.interrupted;
+    migration_ = file.migration;
     buckets_ = static_cast<int>(there.runs.size());
     parts_.resize(at(there.part.count));
     ranks_.resize(parts_.size() * at(there.ranks));
@@ -416,11 +416,11 @@ class basic_checkpoint_loader {
     staged_ = {*to_, sections_, !has_mean() && !map_ && terms > 1, in_place_};
   }
   void accept_progress(stored_header const& file) {
-    bool const mixes = interrupted_ && file.version != nameless_checkpoint_version &&
-                       file.version != mean_checkpoint_version;
-    if (!mixes && (interrupted_ || file.version != version_))
-      fail("the files have different format versions");
-    if (file.dense != dense_) fail("the files were saved by different optimizers");
+    // After a failed step, the ranks that had not seen the failure contribute ordinary states.
+    bool const fits =
+        interrupted_ ? !file.flags.mean_residual && file.migration == 0 : !file.flags.interrupted;
+    if (!fits || file.flags.mean_residual != has_mean_ || file.migration != migration_)
+      fail("the files have different formats, or were saved by different optimizers");
     if (!interrupted_) {
       expect_same("the step", file.step, header_.step);
       expect_same("the number of skipped steps", file.skipped, header_.skipped);
@@ -490,8 +490,7 @@ class basic_checkpoint_loader {
     }
     if (mean) return {{source, s, route::gathered, /*masks=*/false, sizeof(float), shard}};
     auto const n = part.where.size();
-    bool const halves =
-        ranks_[at(source)].version >= bucket_checkpoint_version && size == 2 * at(n);
+    bool const halves = size == 2 * at(n);
     return {
         {source, s, route::summed, /*masks=*/false, halves ? sizeof(bfloat16) : sizeof(float), n}};
   }
@@ -503,8 +502,7 @@ class basic_checkpoint_loader {
                              /*masks=*/false, sizeof(float),          shard_length(source)};
     expect_size(size, array);
     bool const whole = name == master_section;
-    // Release 0.2a initialized its master weights in the first step, so at step 0 they are invalid.
-    if (size == 0 || (whole && header_.step == 0)) return {};
+    if (size == 0) return {};
     if (array.section == sections_.size()) {
       if (whole) fail("the file has master weights; set options.master_weights");
       return {};
@@ -519,7 +517,7 @@ class basic_checkpoint_loader {
     if (opened == 0 && !needs(source)) return;
     for (std::size_t s = 0; s < sections_.size(); ++s) {
       auto const& section = sections_[s];
-      bool const expected = section.required ? !dense_ : found_rest_ && shard_length(source) > 0;
+      bool const expected = section.required || (found_rest_ && shard_length(source) > 0);
       if (expected && (opened >> s & 1U) == 0) fail("a file has no " + std::string(section.name));
     }
     if (flight_.kind != stored_flight::none && (opened >> sections_.size() & 1U) == 0)
@@ -572,8 +570,8 @@ class basic_checkpoint_loader {
     for (int source = 0; shapes_ && source < plan().from().ranks(); ++source) {
       auto const& section = ranks_[at(source)].bases;
       if (section.empty()) continue;
-      stored.for_each_matrix(section, [&](damped_matrix const& m, bool is_recent) {
-        shapes_->compare(who_, m, old_part(source).runs, /*may_refuse=*/is_recent);
+      stored.for_each_matrix(section, [&](damped_matrix const& m, bool has_boost) {
+        shapes_->compare(who_, m, old_part(source).runs, /*may_refuse=*/has_boost);
       });
     }
   }
@@ -654,11 +652,10 @@ class basic_checkpoint_loader {
   std::map<std::int64_t, std::vector<std::byte>> open_sums_;
   std::vector<known_part> parts_;
   std::vector<old_rank> ranks_;
-  std::uint32_t version_ = 0;
-  int buckets_ = 0;
+  int buckets_ = 0, migration_ = 0;
   int first_term_ = -1;  // the first old node whose residual this rank gets
   std::optional<std::int64_t> fewest_calls_;
-  bool dense_ = false, found_rest_ = false, stray_bits_ = false, other_masks_ = false;
+  bool has_mean_ = false, found_rest_ = false, stray_bits_ = false, other_masks_ = false;
   std::uint64_t masks_hash_ = 0;
 };
 using checkpoint_loader = basic_checkpoint_loader<>;

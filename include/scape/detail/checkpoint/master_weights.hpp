@@ -2,9 +2,9 @@
 #pragma once
 
 //! @file
-//! Format 2 stored full master weights, whereas the optimizer keeps only their difference from the
-//! model's weights. load() has no access to the model's weights, so the first step after loading
-//! does the conversion.
+//! The optimizer keeps only the difference between master weights and the model's weights. Whole
+//! master weights come from an AdamW run, or from a checkpoint's master_section. load() has no
+//! access to the model's weights, so the first step after loading converts the latter.
 
 #include <cstddef>
 #include <cstdint>

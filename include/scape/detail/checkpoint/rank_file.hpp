@@ -15,7 +15,6 @@
 #include <scape/checkpoint_set.hpp>
 #include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/checkpoint/format.hpp>
-#include <scape/detail/checkpoint/format2.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
 #include <scape/detail/geometry/buckets.hpp>
 #include <scape/error.hpp>
@@ -120,15 +119,6 @@ inline index_range read_weights_header(hashing_reader& from, checkpoint_set cons
         "the header does not match the filename, so the file is another one than its name says; "
         "was it renamed?");
   }
-  return checked_weights_range(from, n, begin, count);
-}
-//! Reads the weights' header in format 2, which holds only the magic, the total length n, and the
-//! shard's offset and length. Returns the shard's range.
-inline index_range read_weights_header(format2::reader& from, checkpoint_set const& /*set*/,
-                                       int /*p*/, std::int64_t n) {
-  from.expect_magic(weights_magic, "a checkpoint of weights");
-  auto const [length, begin, count] = from.value(std::array<std::int64_t, 3>{});
-  from.expect_same("the model size differs: the weight count n", length, n);
   return checked_weights_range(from, n, begin, count);
 }
 

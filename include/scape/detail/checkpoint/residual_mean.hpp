@@ -2,8 +2,8 @@
 #pragma once
 
 //! @file
-//! Builds the state for format 8, in which a rank stores only its shard of the masks and of the
-//! mean of all ranks' error-feedback residuals.
+//! Builds the state in which a rank stores only its shard of the masks and of the mean of all
+//! ranks' error-feedback residuals.
 
 #include <cstddef>
 #include <cstdint>
@@ -46,8 +46,8 @@ template <communicator C>
   return mean;
 }
 
-//! A state to be saved in format 8. It owns host copies of this rank's shard of the mean residual
-//! and of the masks. Its other sections point into the optimizer's memory.
+//! A state with state_flags::mean_residual. It owns host copies of this rank's shard of the mean
+//! residual and of the masks. Its other sections point into the optimizer's memory.
 class mean_state {
  public:
   //! Averages the residuals over `comm`, so it is collective. The residual must be the first
@@ -59,6 +59,7 @@ class mean_state {
                    residual_mean(who, ctx, comm, where, state.sections[0], round_bytes)) {}
   mean_state(caller who, geometry const& where, state_view state, std::vector<float> mean)
       : state_(std::move(state)), mean_(std::move(mean)) {
+    state_.header.flags.mean_residual = true;
     for (auto& section : state_.sections) {
       if (section.kind == spread::summed) {
         section = {mean_section, spread::sharded, std::span(mean_)};

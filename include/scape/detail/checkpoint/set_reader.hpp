@@ -18,6 +18,7 @@
 #include <scape/checkpoint_set.hpp>
 #include <scape/detail/checkpoint/listing.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
+#include <scape/detail/checkpoint/migrations/runless_weights.hpp>
 #include <scape/detail/checkpoint/part_header.hpp>
 #include <scape/detail/checkpoint/rank_file.hpp>
 #include <scape/detail/checkpoint/shared_reading.hpp>
@@ -86,8 +87,12 @@ struct set_reader {
   template <class F>
   void with_weights(std::istream& in, int number, model_part part, F const& f) const {
     auto const n = node_parts{state.model().size(), part.count}[part.index].size();
-    auto const read = [&](auto from) { f(from, read_weights_header(from, set, number, n)); };
-    is_format2(set) ? read(format2::reader(who, in)) : read(hashing_reader(who, in));
+    if (migrations::is_runless(set)) {
+      migrations::fnv_reader from(who, in);
+      return f(from, migrations::read_runless_weights_header(from, n));
+    }
+    hashing_reader from(who, in);
+    f(from, read_weights_header(from, set, number, n));
   }
 
   //! Passes the optimizer header of file `number` to the loader, and returns the file's node part.
@@ -125,7 +130,7 @@ struct set_reader {
         file.describe();
         if (reading.read(file, p) && in.peek() != std::ifstream::traits_type::eof())
           fail_checkpoint(who, "the file has extra data after its final checksum");
-        auto const step = is_format2(set) ? state.header().step : state.calls();
+        auto const step = migrations::is_runless(set) ? state.header().step : state.calls();
         if (step != set.step) {
           fail_checkpoint(who,
                           "the optimizer state in the file is not from the step in the filename");

@@ -44,7 +44,7 @@ class shared_reading {
   //! Reads the sections of a file: all of them if this rank verifies the file, and otherwise only
   //! the ranges that it needs. Returns true if it read to the end.
   bool read(stream_source<checkpoint_loader>& file, int source) {
-    if (file.is_format2() || checker_of(source) == loader_->rank()) {
+    if (file.needs_whole_read() || checker_of(source) == loader_->rank()) {
       file.read_all([&](auto const&... piece) { add_checked(piece...); });
       return true;
     }

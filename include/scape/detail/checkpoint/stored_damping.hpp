@@ -9,21 +9,16 @@
 //! no basis, the refresh schedule restarts with the frequent refreshes of the first training steps.
 //!
 //! The boost and the fade come with the basis, and the drift sums too if the matrix is the same.
-//!
-//! Release 0.6 stored a damped_matrix without the fields from `lr_scale` on, and no drift sums. Its
-//! matrices continue with a boost of 1. Release 0.5 also lacked the fields from `transposed` on,
-//! and a sketch's row count. Its delayed weight updates already include weight decay, so the
-//! default values of those fields are correct.
 
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
-#include <limits>
 #include <span>
 #include <vector>
 
 #include <scape/detail/checkpoint/format.hpp>
+#include <scape/detail/checkpoint/migrations/short_damping.hpp>
 #include <scape/detail/geometry/reshard_plan.hpp>
 #include <scape/detail/primitives/damping_plan.hpp>
 
@@ -62,20 +57,20 @@ class stored_damping {
               m.directions == old.directions) {
             std::memcpy(&state_[plan_->header.sketches() + at(m.sketch) * sizeof(float)],
                         from.sketches + at(old.sketch) * sizeof(float),
-                        at(from.sketch_floats(old)) * sizeof(float));
+                        at(from.entries.sketch_floats(old)) * sizeof(float));
           }
         }
       }
     }
   }
 
-  //! Calls f(matrix, whether the section is of a release after 0.6) for each stored matrix.
+  //! Calls f(matrix, whether the section stores its boost) for each stored matrix.
   template <class F>
   void for_each_matrix(std::span<std::byte const> section, F const& f) const {
     auto const from = parts_of(section);
     for (std::size_t i = 0; i < at(from.header.matrices); ++i) {
       expect_within(from, from.matrix(i));
-      f(from.matrix(i), from.record == sizeof(damped_matrix));
+      f(from.matrix(i), from.entries.have_boosts());
     }
   }
 
@@ -88,26 +83,17 @@ class stored_damping {
   }
 
  private:
-  static constexpr std::size_t short_record = offsetof(damped_matrix, transposed),
-                               unboosted_record = offsetof(damped_matrix, lr_scale);
-
   struct section_parts {
     damping_header header;
-    std::size_t record;  //!< the bytes of a matrix in the table
+    migrations::damping_entries entries;
     std::byte const *table, *current, *next, *sketches;
     std::span<std::byte const> drift;  //!< The sums of the current window, then those of the last.
 
     [[nodiscard]] damped_matrix matrix(std::size_t i) const noexcept {
-      // Without a stored boost, a peak above 0 keeps the next step from counting as the first.
-      damped_matrix m{.boost = {.peak_rate = std::numeric_limits<float>::min()}};
-      std::memcpy(static_cast<void*>(&m), table + i * record, record);
-      return m;
+      return entries.read(table, i);
     }
     [[nodiscard]] std::int64_t window_floats() const noexcept {
       return static_cast<std::int64_t>(drift.size() / 2 / sizeof(float));
-    }
-    [[nodiscard]] std::int64_t sketch_floats(damped_matrix const& m) const noexcept {
-      return record == short_record ? m.shape().support_offset() : m.shape().sketch_floats();
     }
   };
 
@@ -126,18 +112,12 @@ class stored_damping {
     auto const size = std::ssize(section);
     expect_sound(h.start >= 0 && within(h.matrices, size) && within(h.message_bytes, size) &&
                  within(h.sketch_floats, size));
-    auto const missing_with = [&](std::size_t record) {
-      return at(h.matrices) * (sizeof(damped_matrix) - record);
-    };
-    auto record = sizeof(damped_matrix);
-    for (auto const older : {short_record, unboosted_record}) {
-      if (h.matrices > 0 && h.drift() == section.size() + missing_with(older)) record = older;
-    }
-    auto const missing = missing_with(record);
+    migrations::damping_entries const entries(h, section.size());
+    auto const missing = entries.missing_bytes();
     expect_sound(h.drift() <= section.size() + missing);
     auto const part = [&](std::size_t offset) { return section.data() + (offset - missing); };
     return {h,
-            record,
+            entries,
             section.data() + sizeof(h),
             part(h.current()),
             part(h.next()),
@@ -150,9 +130,9 @@ class stored_damping {
     expect_sound(m.columns > 0 && m.columns <= most_columns && within(m.directions, max_damping) &&
                  within(m.begin, longest) && within(m.rows, longest / m.columns) &&
                  within(m.message, h.message_bytes - m.message_bytes()) &&
-                 within(m.sketch, h.sketch_floats - from.sketch_floats(m)) &&
+                 within(m.sketch, h.sketch_floats - from.entries.sketch_floats(m)) &&
                  is_finite(m.decay_factor));
-    if (from.record != sizeof(damped_matrix)) return;
+    if (!from.entries.have_boosts()) return;
     auto const is_magnitude = [](float x) { return bit_cast<std::uint32_t>(x) <= infinity_bits; };
     auto const [factor, peak_rate, updates, fade, padding] = m.boost;
     expect_sound(within(m.rows, longest / max_damping) &&

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Reads saved optimizer states of any released format from streams into a checkpoint_loader.
+//! Reads saved optimizer states from streams into a checkpoint_loader.
 
 #include <algorithm>
 #include <cstddef>
@@ -15,9 +15,9 @@
 #include <vector>
 
 #include <scape/detail/checkpoint/format.hpp>
-#include <scape/detail/checkpoint/format2.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
+#include <scape/detail/checkpoint/migrations/format2.hpp>
 #include <scape/detail/checkpoint/part_header.hpp>
 
 namespace scape::detail {
@@ -42,31 +42,29 @@ class stream_source {
     from_.expect_same("the rank within the node", part_.index, number % part_.count);
     auto const nodes = files / part_.count;
     auto const version = from_.value(std::uint32_t{});
-    if (version == format2::version) {
-      old_.emplace(format2::reader_after_version(loader.who(), in));
-      header_ = format2::read_header(*old_, loader.header(), loader.model(), nodes);
-    } else {
-      header_ = read_header(from_, version, nodes, std::ssize(loader.model().spans()));
-    }
+    old_ = migrations::nameless_state<Loader>::open(loader, in, version);
+    header_ = old_ ? old_->read_header(nodes)
+                   : read_header(from_, version, nodes, std::ssize(loader.model().spans()));
   }
 
   //! Gives the header to the loader. Call it before anything else is read.
   void describe() { loader_->describe(number_, files_, part_, header_); }
-  [[nodiscard]] bool is_interrupted() const noexcept {
-    return header_.version == interrupted_checkpoint_version;
-  }
+  [[nodiscard]] bool is_interrupted() const noexcept { return header_.flags.interrupted; }
   //! The number of steps in the saved state, including skipped ones.
   [[nodiscard]] std::int64_t calls() const noexcept { return header_.step + header_.skipped; }
 
-  //! Whether the file has format 2. Its header has no checksum of its own, so it must be read to
-  //! the end.
-  [[nodiscard]] bool is_format2() const noexcept { return old_.has_value(); }
+  //! Whether every rank has to call read_all(), because the header has no checksum of its own.
+  [[nodiscard]] bool needs_whole_read() const noexcept { return old_.has_value(); }
 
-  //! Reads to the end of the state, and compares its checksum. Except in format 2, calls
+  //! Reads to the end of the state, and compares its checksum. Unless needs_whole_read(), calls
   //! see(array, offset, bytes, this rank's runs) for each piece of a section that the loader knows.
   template <class See>
   void read_all(See const& see) {
-    if (old_) return read_format2(*old_);
+    if (old_) {
+      return old_->read_sections(number_, header_, [this](auto& from, std::string_view name) {
+        this->read_section(from, name, [](auto const&...) {});
+      });
+    }
     for (auto left = from_.number(); left > 0; --left) read_section(from_, from_.text(), see);
     from_.hash();
   }
@@ -74,7 +72,7 @@ class stream_source {
     read_all([](auto const&...) {});
   }
   //! Seeks to this rank's runs and reads only them, so no checksum is compared. Calls
-  //! see(array, offset, bytes) for each piece. Not for format 2.
+  //! see(array, offset, bytes) for each piece. needs_whole_read() must be false.
   template <class See>
   void read_runs(See const& see) {
     for (auto left = from_.number(); left > 0; --left) {
@@ -100,7 +98,7 @@ class stream_source {
 
  private:
   //! Reads `count` elements in pieces and calls f(offset, bytes) for each. Pieces are split at
-  //! multiples of 8 bytes, as format 2's checksum requires.
+  //! multiples of 8 bytes, as migrations::fnv_reader requires.
   template <class Reader, class F>
   void read_pieces(Reader& from, stored_array const& array, std::int64_t first, std::int64_t count,
                    F const& f) {
@@ -130,38 +128,12 @@ class stream_source {
     });
   }
 
-  void read_format2(format2::reader& from) {
-    auto const block = loader_->old_part(number_).words_per_rank();
-    // The buffer grows as data arrives, because the size that a file states may be corrupt.
-    std::vector<mask_word> stored;
-    for (auto const name :
-         format2::read_section_names(from, header_.dense, loader_->has(second_moment_section))) {
-      if (name != masks_section) {
-        read_section(from, name, [](auto const&...) {});
-        continue;
-      }
-      auto const words = at(format2::mask_slots(header_.lag) * header_.ranks * block);
-      from.expect_same("the size of the masks", from.value(std::uint64_t{}),
-                       std::uint64_t{words * sizeof(mask_word)});
-      while (stored.size() < words) {
-        auto const next = std::min(words - stored.size(), piece_length<mask_word>);
-        stored.resize(stored.size() + next);
-        from.read(std::as_writable_bytes(std::span(stored).last(next)));
-      }
-    }
-    from.hash();
-    auto const masks = format2::convert_masks(header_, block, stored);
-    auto const bytes = std::as_bytes(std::span(masks));
-    auto const array = loader_->open(number_, masks_section, bytes.size());
-    if (array && !masks.empty()) loader_->take(*array, {}, bytes);
-  }
-
   Loader* loader_;
   std::istream* in_;
   int number_, files_;
   model_part part_;
   hashing_reader from_;
-  std::optional<format2::reader> old_;  // replaces from_ for a format 2 file
+  std::optional<migrations::nameless_state<Loader>> old_;  // If set, it replaces from_.
   stored_header header_;
   std::vector<std::byte> buffer_;
 };
@@ -217,7 +189,7 @@ void load_streams(Loader& loader, std::span<std::istream* const> files) {
     auto& begun = ahead[static_cast<std::size_t>(number)];
     auto file = begun ? std::move(*begun) : stream_source(loader, *in, number, count);
     file.describe();
-    if (loader.target().part.count == 1 || file.is_format2() || loader.needs(number))
+    if (loader.target().part.count == 1 || file.needs_whole_read() || loader.needs(number))
       file.read_all();
   }
   loader.finish();

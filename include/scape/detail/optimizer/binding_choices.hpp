@@ -16,6 +16,8 @@ struct binding_choices {
   //! Whether a failed run always restarts from files, which hold each rank's own node part. The
   //! other weights then need not survive an abort, so the node gathers them without staging.
   bool restarts_after_failure = false;
+  //! Whether the binding chose the warm-up, which a loaded state then keeps only if it had one.
+  bool has_default_warm_up = false;
 };
 
 }  // namespace scape::detail

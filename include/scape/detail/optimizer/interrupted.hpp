@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Extracts the usable state of an optimizer whose step may have failed, in checkpoint format 9.
+//! Extracts the usable state of an optimizer whose step may have failed.
 //!
 //! A failure leaves the state's arrays valid. Each bucket's moments are from either before or after
 //! its update, and the rank's own block of each mask is a complete top-k result. The all-gathered
@@ -78,7 +78,7 @@ template <communicator C>
   }
   if (s.has_failed() && s.damping) s.damping->discard_next(op);
   held_state held(view_at(s, reached.steps, reached.skipped));
-  held.view().header.version = interrupted_checkpoint_version;
+  held.view().header.flags.interrupted = true;
   auto const& ring = s.masks.ring();
   auto const slots = at(s.slots.size());
   auto const block = at(mask_words(std::ssize(s.arrays.m))) * sizeof(mask_word);

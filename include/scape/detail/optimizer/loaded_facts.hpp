@@ -18,7 +18,7 @@ struct optimizer_state;
 template <communicator C>
 struct loaded_facts {
   std::uint64_t masks_hash = 0;
-  //! Whether state_arrays::rest holds whole master weights from an old checkpoint. The next step
+  //! Whether state_arrays::rest holds whole master weights from a master_section. The next step
   //! subtracts the model's weights from them.
   bool whole_master_weights = false;
   stored_flight flight = {};

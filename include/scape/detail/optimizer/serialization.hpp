@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Saves and loads an optimizer's state through streams. detail/checkpoint/ has the formats.
+//! Saves and loads an optimizer's state through streams. detail/checkpoint/ has the format.
 
 #include <ostream>
 #include <span>
@@ -35,7 +35,6 @@ template <communicator C>
     view.sections.emplace_back(stored_flight::section_names[kind], spread::sharded,
                                std::span(words));
   }
-  view.header.version = version_for(view.header, view.sections);
   return view;
 }
 
@@ -64,11 +63,20 @@ template <communicator C>
   return loader;
 }
 
+//! Gives an optimizer with buckets the recipe's warm-up, or none. It must have been made with that
+//! warm-up, whose memory also suffices without one.
+template <communicator C>
+void set_default_warm_up(optimizer_state<C>& s, bool wanted) {
+  s.config.options.ramp_steps = wanted ? default_ramp_steps : -1;
+  s.intake->warm_up = {s, s.config, s.intake->sizes, warm_up_sizes<C>::allowance(s)};
+}
+
 template <communicator C>
 void restore_state(optimizer_state<C>& s, checkpoint_loader& loader) {
   auto const op = s.who("sparse_optimizer::load");
   s.order.fail();  // The optimizer counts as failed until the whole state is restored.
   auto const& header = loader.commit();
+  if (s.binding.has_default_warm_up) set_default_warm_up(s, header.warms_up);
   s.resume(op, header.step, header.skipped);
   s.adopt_masks(op, loader.masks());
   if (s.damping) s.damping->restore(op, loader.damping_state());

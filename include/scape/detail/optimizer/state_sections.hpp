@@ -35,13 +35,14 @@ template <communicator C>
   return result;
 }
 
-//! Returns the state's sections, and a header with the given step counts. The caller adds the
-//! format version and any pending weight update.
+//! Returns the state's sections, and a header with the given step counts. The caller adds any
+//! pending weight update.
 template <communicator C>
 [[nodiscard]] state_view view_at(optimizer_state<C> const& s, std::int64_t steps,
                                  std::int64_t skipped) {
   auto const& o = s.config.options;
-  stored_header header{.rank = s.who().rank,
+  stored_header header{.flags = {.warms_up = o.damping > 0 && o.ramp_steps > 0},
+                       .rank = s.who().rank,
                        .lag = o.lag,
                        .step = steps,
                        .skipped = skipped,

@@ -29,7 +29,7 @@ struct moved_state {
 //! One member's inputs and outputs for move_state(). Each pointer may be null.
 template <communicator C>
 struct move_ends {
-  state_view* given = nullptr;  //!< the state that the member contributes, in checkpoint format 9
+  state_view* given = nullptr;         //!< the member's contribution, from interrupted_state()
   optimizer_state<C>* next = nullptr;  //!< the newly constructed optimizer that receives the state
   optimizer_state<C>* last = nullptr;  //!< the old optimizer; marked failed before weights change
 };

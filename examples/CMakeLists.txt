@@ -4,7 +4,6 @@ target_link_libraries(quickstart PRIVATE scape_development scape::core)
 
 add_subdirectory(c_interface)
 add_subdirectory(compose)
-add_subdirectory(cpp17_trainer)
 add_subdirectory(support)
 add_subdirectory(paci)
 if(SCAPE_CUDA AND TARGET scape::nccl)

@@ -88,7 +88,7 @@ for ranks in 8 64 1024 10240; do
   between "$(cell default 'SCAPE 10 %' $ranks speedup)" \
     "$(cell default 'SCAPE 4 %' $ranks speedup)" 10
 done
-# Overlap hides dense training's bytes on few ranks, and no longer on many.
+# Overlap hides dense training's bytes on few ranks, but not on many.
 between 0.99 "$(cell default 'SCAPE 10 %' 8 speedup)" 1.01
 between 2 "$(cell default 'SCAPE 10 %' 4096 speedup)" 10
 predict nodes --ranks-per-node 8 --to 64 --link 1.25

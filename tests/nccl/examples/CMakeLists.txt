@@ -27,14 +27,13 @@ if(TARGET two_sites_gpu)
   set_tests_properties(two_sites_gpu PROPERTIES
     LABELS "nccl;failure" TIMEOUT 900 SKIP_RETURN_CODE 77 ENVIRONMENT CUDA_MODULE_LOADING=EAGER)
 endif()
-if(TARGET sparse_adamw_nccl)
-  add_dependencies(cuda_tests c_interface_nccl c_train_nccl sparse_adamw_c_nccl)
+if(TARGET c_train_nccl)
+  add_dependencies(cuda_tests c_interface_nccl c_train_nccl)
   add_test(NAME c_interface_nccl COMMAND c_interface_nccl c_interface_checkpoints)
   add_test(NAME c_interface_nccl.exit
            COMMAND env SCAPE_TEST_EXIT=1 $<TARGET_FILE:c_interface_nccl> no_checkpoints)
   add_test(NAME c_train_nccl COMMAND c_train_nccl 20 2)
-  add_test(NAME sparse_adamw_c_nccl COMMAND sparse_adamw_c_nccl sparse_adamw_checkpoints)
-  set_tests_properties(c_interface_nccl c_interface_nccl.exit c_train_nccl sparse_adamw_c_nccl PROPERTIES
+  set_tests_properties(c_interface_nccl c_interface_nccl.exit c_train_nccl PROPERTIES
     LABELS "nccl;example" TIMEOUT 600 SKIP_RETURN_CODE 77 ENVIRONMENT CUDA_MODULE_LOADING=EAGER)
 endif()
 if(TARGET basis_rotation_nccl)

@@ -62,8 +62,9 @@ def find_targets() -> dict[str, Path]:
     targets = {}
     for path in CMAKE_FILES:
         text = read([path])
-        for kind, name in re.findall(r"add_(executable|custom_target|docs|example)\((\w+)", text):
-            targets[name] = path.parent / name if kind == "example" else path.parent
+        for name in re.findall(r"add_(?:executable|custom_target|docs)\((\w+)", text):
+            own_folder = path.parent / name
+            targets[name] = own_folder if own_folder.is_dir() else path.parent
     for pattern, prefix in (  # one target per file
         ("bench/primitives/bench_*.cpp", ""),
         ("bench/primitives/cuda/bench_*.cu", "cuda_"),

@@ -36,8 +36,7 @@ using host_bytes = nanobind::ndarray<std::uint8_t const, nanobind::ndim<1>, nano
                                                            std::string const& name,
                                                            std::span<std::byte const> bytes) {
   auto const where = detail::geometry_of_shards(static_cast<int>(header.ranks), header.boundaries);
-  bool const is_summed =
-      name == detail::residual_section && header.version != detail::mean_checkpoint_version;
+  bool const is_summed = name == detail::residual_section && !header.flags.mean_residual;
   auto const length =
       is_summed ? where.size() : detail::length_of(where.owned(static_cast<int>(header.rank)));
   detail::checkpoint_section section(name,
@@ -77,9 +76,6 @@ class record {
     cursor in(*this, 0);
     in.from.expect_magic(detail::checkpoint_magic, "a saved optimizer state");
     header_ = detail::read_header(in.from, in.from.value(std::uint32_t{}));
-    // Treat earlier formats as format 7, which is a superset of format 6. The ranks of one node may
-    // have saved in a mix of the two.
-    header_.version = std::max(header_.version, detail::bucket_checkpoint_version);
     check_header();
     find_sections(in.position());
     if (!is_verified_ && !sections_.empty()) hash_up_to(sections_[0].offset);

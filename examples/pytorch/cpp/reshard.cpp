@@ -145,8 +145,7 @@ numpy_bytes mean_shard(record& own, process_group const& nodes, std::size_t roun
                                         own.view().sections.at(0), round_bytes));
 }
 
-//! Returns the record in checkpoint format 8, in which `mean`, the result of mean_shard(), replaces
-//! the rank's own residual.
+//! Returns the record with `mean`, the result of mean_shard(), in place of the rank's own residual.
 numpy_bytes with_mean(record& own, host_bytes const& mean) {
   auto state = own.view();
   std::ranges::stable_partition(state.sections,
@@ -198,8 +197,7 @@ void bind_resharding(nb::module_& m) {
       .def(nb::init<record::range_reader, std::size_t, std::size_t, bool, std::string>(), "read"_a,
            "size"_a, "block"_a = 1 << 16, "is_verified"_a = false, "key"_a = "")
       .def("header", header_of)
-      .def("has_mean",
-           [](record const& r) { return r.header().version == detail::mean_checkpoint_version; })
+      .def("has_mean", [](record const& r) { return r.header().flags.mean_residual; })
       .def("shard_length", &record::shard_length)
       .def("verify", &record::verify, without_gil)
       .def("room_for_flight", room_for_flight)

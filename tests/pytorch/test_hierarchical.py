@@ -195,7 +195,8 @@ def traffic() -> float:
     assert report["density"] == pytest.approx((0.1 * 1024 + 1) * 512 / n, rel=1e-3)
     assert memory["residual"] == 4 * n / 2
     assert memory["shard"] == pytest.approx(14 * n / 4, rel=0.1)
-    staging = optimizer._replica.parameter_sets[0].comm.staging.nbytes  # for NCCL's equal blocks
+    # NCCL needs equal blocks.
+    staging = optimizer._replica.parameter_sets[0].comm.stagings[0].nbytes
     assert staging <= (n / 2 if machine.on_gpu() else 0)
     # So small a model travels in one chunk, which gloo's all-to-all needs twice.
     chunks = 4 * n * (1 if machine.on_gpu() else 2)

@@ -98,7 +98,7 @@ def gather_as_on_nccl() -> None:
     with logged() as calls:
         weights = run.train(0, 5)
     assert weights == Run(density=0.01).train(0, 5)
-    staging = run.optimizer._replica.parameter_sets[0].comm.staging
+    staging = run.optimizer._replica.parameter_sets[0].comm.stagings[0]
     assert staging.numel() > 0  # some counts were unequal
     flags = [] if machine.on_gpu() else ["all_reduce"]
     assert {c.name for c in calls} == {*flags, "all_to_all_single", "all_gather_into_tensor"}

@@ -34,7 +34,7 @@ def tcp_store():
     listener = socket.create_server((HOST, 0))
     port = listener.getsockname()[1]
     how = {"is_master": True, "wait_for_workers": False, "master_listen_fd": listener.detach()}
-    server = dist.TCPStore(HOST, port, **how)
+    server = dist.TCPStore(HOST, port, use_libuv=torch.__version__ >= "2.8", **how)
     return server, dist.TCPStore(HOST, collectives.objects_of(None, port)[0])
 
 

@@ -87,7 +87,7 @@ class Engine:
         spans: list[Span],
         dtype: torch.dtype,
         options: dict[str, Any],
-        node: NodeGroup | None = None,
+        node: NodeGroup | None,
     ) -> None:
         """`options` holds the arguments of make_optimizer, plus "offload_residual",
         "residual_dtype" and optionally "keep_weight_residual". With hierarchical sync (`node`),

@@ -94,7 +94,7 @@ class ParameterSet:
         within: dist.ProcessGroup | None,
         engine_buckets: int | None,
         divisor: float,
-        meshes: Iterable[Ranks] = (),
+        meshes: Iterable[Ranks],
     ) -> None:
         """Lays the parameters out. start_engine() then makes their C++ optimizer.
 

@@ -52,7 +52,7 @@ def settings_of(group: dict[str, Any], density: float) -> Settings:
     )
 
 
-def unsupported(group: dict[str, Any], damping: int = 0) -> list[str]:
+def unsupported(group: dict[str, Any], damping: int) -> list[str]:
     """Lists the options of `group` that a step will ignore, each with the reason. `damping` is the
     value that was passed to the optimizer."""
     found = [

@@ -34,10 +34,10 @@ class ModelInventory:
         replicas: dist.ProcessGroup | None,
         declared: PlainSharding,
         elsewhere: set[torch.Tensor],
-        chosen: set[torch.Tensor] | None = None,
+        chosen: set[torch.Tensor] | None,
     ) -> None:
         """`elsewhere` holds the parameters of the optimizers in `also_steps`, which are left
-        out. `chosen` are the parameters to train; by default, those that require a gradient."""
+        out. `chosen` are the parameters to train; None means those that require a gradient."""
         self.entries = trained(groups, rank_local.model, chosen)
         tensors = [p.tensor for p in self.entries]
         rank_local.note_replicas(tensors, replicas)

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 from .._comm.topology import Ranks, ranks_of
-from .._torch.internals import plain_name as plain_name
+from .._torch.internals import plain_name
 from .matrices import Layer, Matrices, layers_of, matrices_of
 from .parallel import describe, is_distributed, mesh_groups
 from .storage import absence, expect_present

@@ -144,7 +144,7 @@ def _claim(replicas: list[Replica], lineage: Lineage, is_at_rest: bool) -> Claim
 
 
 def _options_under(settings: LeaderSettings, training: Training) -> Options:
-    return saved_settings.adopt(training.options, settings.kept or {})
+    return saved_settings.adopt(training.options, settings.kept)
 
 
 class Regrouper:

@@ -380,7 +380,7 @@ class Training:
     def _start(self, new: Replica, old: Replica | None) -> None:
         self.limit_mask_overlap(new)
         if old is not None:
-            old.settle("loading a state")
+            old.settle("replacing a parameter")
             new.succeed(old)
             if old.regrouped:
                 new.overlap_masks = old.overlap_masks

@@ -51,7 +51,7 @@ class LeaderSettings(NamedTuple):
     max_grad_norm: float | None
     sets: list[SetNotes]
     schedule: dict[str, Any]
-    kept: dict[str, Any] | None = None
+    kept: dict[str, Any]
 
     def merged(self, groups: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
         """Returns copies of the parameter groups, updated with `self.options`. Any of the

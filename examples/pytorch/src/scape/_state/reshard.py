@@ -61,7 +61,7 @@ class Resharding:
         summaries: dict[int, Summary],
         record: Callable[[int], Record],
         replicas: Communicator,
-        by_name: bool = True,
+        by_name: bool,
     ) -> None:
         """`indices` gives each parameter's position in the saved layouts, or None for a new one,
         whose state starts at zero. `summaries` describes the saved ranks that this rank verifies; a

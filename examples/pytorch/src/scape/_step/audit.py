@@ -17,11 +17,12 @@ from .._comm.communicator import Communicator, as_bytes
 from .._comm.lifeline import job_ranks
 from .._comm.topology import Ranks, ranks_of
 from .._model.parallel import ModelParts, is_distributed, mesh_groups
-from .._model.parameters import Parameter, local, plain_name
+from .._model.parameters import Parameter, local
 from .._model.plain_sharding import PlainSharding
 from .._model.rank_local import RankLocal
 from .._model.storage import absence, expect_present
 from .._torch import internals
+from .._torch.internals import plain_name
 from .agreement import DIVISION, differing
 from .finite import FiniteBroadcast, nonfinite_counts
 from .renormed_tables import RenormedTables
@@ -169,7 +170,7 @@ class Audit:
             )
         self._broadcast_buffers(source)
 
-    def share_buffers(self, source: int = 0) -> None:
+    def share_buffers(self, source: int) -> None:
         """Collective. Finds and broadcasts the buffers that differ between ranks. A step that does
         not update the weights calls this instead of before_step()."""
         self._run(self._find_changing_buffers(self._rank_local.tensors()))

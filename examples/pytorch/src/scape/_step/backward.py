@@ -41,9 +41,9 @@ class BackwardHooks:
     def __init__(
         self,
         queue_for: Callable[[torch.Tensor], GradientQueue | None],
-        defers: Callable[[PeerError], bool] | None = None,
-        may_send: Callable[[], bool] | None = None,
-        after_pass: Callable[[], None] | None = None,
+        defers: Callable[[PeerError], bool],
+        may_send: Callable[[], bool],
+        after_pass: Callable[[], None],
     ) -> None:
         """The callbacks are bound methods, and are held weakly.
 
@@ -53,9 +53,9 @@ class BackwardHooks:
         before a pass sends gradients, and returns False to drop them. `after_pass` may raise.
         """
         self._queue_for = weakref.WeakMethod(queue_for)
-        self._defers = None if defers is None else weakref.WeakMethod(defers)
-        self._may_send = may_send and weakref.WeakMethod(may_send)
-        self._after_pass = after_pass and weakref.WeakMethod(after_pass)
+        self._defers = weakref.WeakMethod(defers)
+        self._may_send = weakref.WeakMethod(may_send)
+        self._after_pass = weakref.WeakMethod(after_pass)
         self.accumulating, self.displaced, self.passes = 0, False, 0
         self.late_pass: str | None = None
         self._queue: GradientQueue | None = None
@@ -164,7 +164,7 @@ class BackwardHooks:
     def on_finished_pass(self) -> None:
         if self._tasks:
             self._end_pass()
-        if self._after_pass and (after_pass := self._after_pass()):
+        if after_pass := self._after_pass():
             after_pass()
 
     def on_failed_pass(self, error: BaseException, taken_before: int) -> None:
@@ -197,7 +197,7 @@ class BackwardHooks:
             return
         if queue.closed[k] or not self._counts:
             self._expect_acceptable(queue, k)
-            may_send = None if self.accumulating else self._may_send and self._may_send()
+            may_send = None if self.accumulating else self._may_send()
             if may_send and not may_send():
                 free_gradient(tensor)
                 return
@@ -307,7 +307,7 @@ class BackwardHooks:
                 raise
 
     def _is_deferred(self, error: PeerError) -> bool:
-        defers = None if self._defers is None else self._defers()
+        defers = self._defers()
         return defers is not None and defers(error)
 
     def _close_all(self, queue: GradientQueue) -> None:

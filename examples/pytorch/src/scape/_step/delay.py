@@ -72,8 +72,8 @@ class TailGroups:
         node_size: int,
         parts: ModelParts,
         device: torch.device,
-        copies: PrivateParts | None = None,
-        node_options: object = None,
+        copies: PrivateParts | None,
+        node_options: object,
     ) -> None:
         """Collective over `group`. It is also collective over the model-parallel groups in `parts`,
         unless `copies` already provides their duplicates."""

@@ -72,7 +72,7 @@ class GradientQueue:
         parameter_sets: list[ParameterSet],
         parameters: list[Parameter],
         groups: PrivateGroups | None,
-        delay: Delay | None = None,
+        delay: Delay | None,
     ) -> None:
         """If it gets process `groups` of its own, the queue works concurrently with the backward
         pass and frees the gradients."""

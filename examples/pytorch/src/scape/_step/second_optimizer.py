@@ -9,8 +9,9 @@ from .._comm.collectives import sum_over
 from .._comm.communicator import Communicator
 from .._comm.topology import Ranks
 from .._model.parallel import mesh_groups, placed_like, split_ranks
-from .._model.parameters import local, plain_name
+from .._model.parameters import local
 from .._model.storage import OFFLOADING, expect_gradient, expect_present, has_backend
+from .._torch.internals import plain_name
 from .gradient_watch import GradientWatch
 
 
@@ -42,7 +43,7 @@ class SecondOptimizer:
         replicas: Communicator,
         own: set[torch.Tensor],
         divide_factor: float,
-        model: torch.nn.Module | None = None,
+        model: torch.nn.Module | None,
     ) -> None:
         """Gradients are summed over the ranks and divided by `divide_factor`, except for those of
         the rank-local parameters in `own`. `model` supplies the parameters' names."""

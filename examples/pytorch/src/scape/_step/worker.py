@@ -338,9 +338,7 @@ def _run_on(stream: torch.cuda.Stream, ready: Sequence[torch.cuda.Event], job: J
         job()
 
 
-def worker_beside(
-    device: torch.device, waits_for_peers: bool, checks_waits: bool = False
-) -> Worker:
+def worker_beside(device: torch.device, waits_for_peers: bool, checks_waits: bool) -> Worker:
     """Makes a worker that runs concurrently with the model on `device`. `checks_waits` says that
     waiting for a collective blocks the host, in which case a GPU worker needs a thread too."""
     if device.type != "cuda":

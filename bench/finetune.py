@@ -85,7 +85,7 @@ def train(method: str, args: argparse.Namespace, data: tuple[Examples, Examples]
         report_to="none",
         disable_tqdm=True,
         ddp_find_unused_parameters=False,
-        use_cpu=not torch.cuda.is_available(),
+        use_cpu=not torch.accelerator.is_available(),
     )
     model = transformers.AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
     trainer = TRAINERS[method](model, settings, train_dataset=data[0], eval_dataset=data[1])

@@ -1,7 +1,6 @@
 #!/bin/sh
 # SPDX-License-Identifier: Apache-2.0
-# The step benchmark from the outside, also through the released scripts that forward to it: every
-# workload once at a tiny size.
+# The step benchmark from the outside: every workload once at a tiny size.
 # Usage: step_cli.sh <absolute path of a python with scape, transformers and matplotlib>
 # It also needs iperf3.
 set -u
@@ -9,13 +8,6 @@ program=$1
 root=$(cd "$(dirname "$0")/.." && pwd)
 # shellcheck source=tests/support/program.sh
 . "$root/tests/support/program.sh"
-
-# run <script> <arguments...>
-run() {
-  script=$1
-  shift
-  "$program" "$root/$script" "$@" > stdout 2> stderr || fail "$script $*"
-}
 
 # says <extended regular expression>...
 says() {
@@ -102,14 +94,14 @@ step --size 1 --layer-ms 1 --steps 2 --warmup 2 --rounds 1 --dtype bfloat16 \
   --peers ddp-defaults ddp-masters || fail 'bfloat16 weights'
 
 # The ranks receive 4 bytes per parameter of a float32 all-reduce, and nothing of a hidden one.
-run bench/step_time.py --size 1 --steps 2 --warmup 3 --rounds 1 \
-  --peers fp32-plain bf16-tuned hidden scape:density=0.1,wire=float8
+step --workload synthetic --size 1 --steps 2 --warmup 3 --rounds 1 \
+  --peers fp32-plain bf16-tuned hidden scape:density=0.1,wire=float8 || fail 'synthetic'
 says '^peer +step ms +over plain dense +over best dense +CPU ms +MB +peak MiB +B/param$' \
   '^fp32-plain +[0-9.]+ +1\.00 +[0-9.]+ +[0-9.]+ +4\.19 ' '^bf16-tuned( +[0-9.]+){4} +2\.10 ' \
   '^hidden( +[0-9.]+){4} +0\.00 ' '^scape:density=0.1,wire=float8( +[0-9.]+){4} +0\.1[0-9] ' \
   '^ms by phase'
 
-"$program" "$root/bench/step_time.py" --peers ddp > stdout 2> stderr && fail 'an unknown peer ran'
+step --workload synthetic --peers ddp && fail 'an unknown peer ran'
 grep -q "this workload's peers are" stderr || fail 'an unknown peer'
 
 "$program" - << 'END' > stdout 2> stderr || fail 'a tiny model'
@@ -120,12 +112,14 @@ transformers.PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained("mo
 sizes = dict(hidden_size=32, intermediate_size=64, num_attention_heads=2, num_hidden_layers=1)
 transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=2, **sizes)).save_pretrained("model")
 END
-run bench/pretrained_step.py --model model --link loopback --dtypes bfloat16 --context 8 --steps 1
+step --workload pretrained --model model --links loopback --dtypes bfloat16 --context 8 \
+  --steps 1 || fail 'pretrained'
 says '^== loopback, 2 ranks, model, .* in bfloat16$' '^peer +step ms +added ms .* loss$' \
   '^alone +[0-9.]+ +0\.00 ' '^ddp-masters ' '^scape: rank 1: .*opt\.memory'
 
-run examples/pytorch/compare.py --out log --ranks 2 --device cpu --peers alone ddp-adamw \
-  scape-adamw:density=0.1 --steps 6 --evaluate-every 4 --layers 1 --width 16 --context 16
+step --workload gpt --links loopback --out log --ranks 2 --device cpu --peers alone ddp-adamw \
+  scape-adamw:density=0.1 --steps 6 --evaluate-every 4 --layers 1 --width 16 --context 16 ||
+  fail 'gpt'
 says 'steps to it$' '^the loss that all have reached'
 grep -q '<svg' log/comparison.svg || fail 'comparison.svg'
 [ "$(cut -d , -f 1 log/local-2.csv | xargs)" = 'step 0 4 6' ] || fail 'the steps of local-2.csv'

@@ -26,7 +26,7 @@ class Library:
     def __init__(self, include: Path, cache: Path) -> None:
         self.headers = read_tree(include, "scape/**/*.hpp")
         if "scape/optim/make_optimizer.hpp" not in self.headers:
-            raise ValueError(f"{include} is not the include directory of scape 0.3 or later")
+            raise ValueError(f"{include} is not scape's include directory")
         self.version = digest(self.headers)
         self.cache = cache.resolve()
         self.sources = {

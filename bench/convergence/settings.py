@@ -245,7 +245,7 @@ class Run:
     def baselines(self) -> list[Run]:
         unused = {key: getattr(Run, key) for key in METHOD_SPECIFIC}
         if self.damping:
-            unused["beta1"] = Run.beta1  # dense AdamW is worse with that of 0.5.0's recipe
+            unused["beta1"] = Run.beta1  # damping bears a higher one than dense AdamW
         return [replace(self, method="dense", lr=lr, **unused).canonical() for lr in self.rates()]
 
     def lr_at(self, step: int) -> float:

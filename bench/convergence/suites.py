@@ -13,14 +13,12 @@ BEST_BATCH = "batch=64 steps=1000"
 LONG_RUN = "seed=1,2 batch=64 steps=4000"
 STEEP_RAMP = "ramp=0.5 ramp_power=0.65"
 WARM_UP = "ramp=0.75 ramp_power=0.5"  # for runs without damping
-# These two are the recipes of scape/optim/recipe.hpp, spelled out so that --include can run them
-# with an earlier release's headers. The first takes dense AdamW's own rate and betas.
+# These two are the recipes of scape/optim/recipe.hpp, spelled out so that a suite can vary each
+# setting. The first takes dense AdamW's own rate and betas.
 RECOMMENDED = "damping=8 delay=1 ramp=0 ramp_length=64"
 # The settings for the slowest links take twice that rate.
 RECOMMENDED_SLOW_LINK = f"{RECOMMENDED} damping=16 wire=ternary block_length=16 density=0.055"
-# These are the settings of 0.5.0, which take 1.5 times dense AdamW's best rate.
-RECIPE = "damping=8 delay=1 ramp=0 beta1=0.97"
-SLOW_LINK = f"{RECIPE} wire=ternary block_length=16 density=0.055"
+TERNARY = "damping=8 delay=1 ramp=0 wire=ternary block_length=16"
 DENSE_DAMPED = "damping=8 ramp=0 density=1 wire=float32"
 SPARSE_GPT = f"workload=train_gpt density=0.01 {WARM_UP}"
 SMALL_LLAMA = f"epochs=4 {BEST_BATCH}"
@@ -201,7 +199,6 @@ SUITES = {
     "slow_links": against_dense(
         RECOMMENDED_SLOW_LINK, replace(MEDIUM, seeds="2"), LARGE, rate_factor=2
     ),
-    "previous_recipe": against_dense(RECIPE, SMALL, MEDIUM, rate_factor=1.5),
     "dense_damped": against_dense(DENSE_DAMPED, SMALL, MEDIUM),
     "dense_rates": [
         line
@@ -214,7 +211,7 @@ SUITES = {
     ],
     # At equal tokens. A third of the steps sends a third of the bytes that the table shows.
     "fewest_bytes": [
-        f"{SLOW_LINK} batch=192 steps=333 density=0.045 beta1=0.9 lr=9e-3 seed=2",
+        f"{TERNARY} batch=192 steps=333 density=0.045 lr=9e-3 seed=2",
         f"{BEST_BATCH} {FEW_SPARSELOCO} interval=16 outer_lr=0.4,0.6,0.8 seed=2",
         f"{BEST_BATCH} {FEW_SPARSELOCO} density=0.021 outer_lr=0.5 seed=2",
         f"{FEW_SPARSELOCO} batch=192 steps=333 interval=4 density=0.033 lr=8e-3 seed=2",

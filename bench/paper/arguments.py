@@ -9,12 +9,12 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+from .errors import SettingsError
 from .models import CORPORA, MODELS
 from .runs import RECOMMENDED, SETTINGS, Run, Setup, Sparse, load_run
 from .sizes import SCRATCH, SHARDED_STATE
 
 TINY_CORPUS = "tiny_corpus"
-DAMPED = "damped"  # in --densities: the recipe of release 0.5.0
 
 
 def positive(text: str) -> int:
@@ -30,7 +30,7 @@ def fraction(text: str) -> float:
 
 
 def density(text: str) -> float | str | None:
-    if text in (RECOMMENDED, DAMPED):
+    if text == RECOMMENDED or text.startswith(tuple(SHARDED_STATE)):
         return text
     return None if text == "dense" else fraction(text)
 
@@ -55,14 +55,14 @@ def make_parser() -> argparse.ArgumentParser:
     add("--llama-data", metavar="PREFIX", help=f"of the .bin and .idx of {CORPORA['llama']}")
     choices = (
         f"default: {RECOMMENDED} dense 0.1 0.01; {RECOMMENDED} is AdamW with that recipe, at the "
-        f"dense run's rate and betas, and {DAMPED} has scape 0.5's settings"
+        "dense run's rate and betas; the name of a run's folder resumes it with its own settings"
     )
     densities = [RECOMMENDED, None, 0.1, 0.01]
     add("--densities", nargs="+", type=density, default=densities, help=choices)
     add("--steps", type=positive, help="default: 100000; both warm-ups keep their fraction")
     add("--seed", type=positive, default=1234)
     others = f"does not change the {RECOMMENDED} run; default:"
-    add("--optimizer", choices=SHARDED_STATE, help=f"{others} adams, and adamw if damped")
+    add("--optimizer", choices=SHARDED_STATE, help=f"{others} adams")
     add("--wire", choices=SCRATCH, help=f"below density 1; {others} float4")
     add("--ramp-steps", type=positive, help="of the sparsity warm-up; default: a tenth of the run")
     add("--ramp-power", type=fraction, help="default: 1, which is geometric")
@@ -82,7 +82,7 @@ def make_parser() -> argparse.ArgumentParser:
 
 def without_effect(args: argparse.Namespace, given: list[str]) -> list[str]:
     """Says which of the `given` options the others would leave without an effect."""
-    densities = [value for value in args.densities if value not in (None, RECOMMENDED)]
+    densities = [value for value in args.densities if isinstance(value, float)]
     reasons = {}
     if not args.slurm:
         reasons["sbatch"] = "needs --slurm"
@@ -91,9 +91,8 @@ def without_effect(args: argparse.Namespace, given: list[str]) -> list[str]:
     if not densities:
         reasons["optimizer"] = "needs a number in --densities"
     if {*densities} <= {1}:
-        reasons["wire"] = "needs a density below 1"
-    if {*densities} <= {1, DAMPED}:
-        reasons.update(dict.fromkeys(("ramp_steps", "ramp_power"), "needs a density below 1"))
+        for name in "wire", "ramp_steps", "ramp_power":
+            reasons[name] = "needs a density below 1"
     for family in MODELS:
         if args.tiny or family not in args.models:
             reasons[f"{family}_data"] = f"needs {family} in --models, and no --tiny"
@@ -134,23 +133,22 @@ def make_setup(args: argparse.Namespace, family: str) -> Setup:
     )
 
 
-def recommended(args: argparse.Namespace, setup: Setup) -> Sparse:
-    """A run that has begun keeps its settings, which were no recipe's up to release 0.7.0."""
-    folder = args.out / setup.model.name / RECOMMENDED
+def named(args: argparse.Namespace, setup: Setup, name: str) -> Sparse:
+    """A run that has begun keeps its settings. Only the recommended one can begin by its name."""
+    folder = args.out / setup.model.name / name
     if (folder / SETTINGS).exists() and (stored := load_run(folder).sparse):
         return stored
+    if name != RECOMMENDED:
+        raise SettingsError(f"--densities has {name}, but {folder} holds no run")
     ramp_steps = setup.model.ramp_steps if args.tiny else 0  # so that a rehearsal has delayed steps
     steady = Sparse("adamw", 0.1, "float4", ramp_steps, 1.0, damping=8, delay=1)
     return replace(steady, recommended=True, recipe=RECOMMENDED)
 
 
 def make_sparse(args: argparse.Namespace, setup: Setup, density: float | str) -> Sparse:
-    if density == RECOMMENDED:
-        return recommended(args, setup)
-    wire = args.wire or "float4"
     if isinstance(density, str):
-        return Sparse(args.optimizer or "adamw", 0.1, wire, 0, 1.0, damping=8, delay=1)
-    optimizer = args.optimizer or "adams"
+        return named(args, setup, density)
+    optimizer, wire = args.optimizer or "adams", args.wire or "float4"
     if density == 1:  # the dense optimizer, exactly
         return Sparse(optimizer, density, "float32", ramp_steps=0, ramp_power=1.0)
     ramp_steps = args.ramp_steps or setup.model.ramp_steps

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from .runs import Run
 
-DAMPED_LR_FACTOR, DAMPED_BETA1 = 1.5, 0.97
 LLAMA = """
     --position-embedding-type rope --rotary-base 100000 --normalization RMSNorm --swiglu
     --disable-bias-linear --untie-embeddings-and-output-weights --group-query-attention
@@ -59,9 +58,10 @@ def own_flags(run: Run, stop: int | None) -> list[str]:
         "--save-retain-interval": model.save_interval * model.steps,  # only the newest is kept
     }
     if run.is_damped and not run.is_recommended:
-        values["--lr"] = f"{DAMPED_LR_FACTOR * model.lr:g}"
-        values["--min-lr"] = f"{DAMPED_LR_FACTOR * model.min_lr:g}"
-        values["--adam-beta1"] = DAMPED_BETA1
+        # A migration: 0.8.0 and earlier began such runs, and did not store these settings.
+        values["--lr"] = f"{1.5 * model.lr:g}"
+        values["--min-lr"] = f"{1.5 * model.min_lr:g}"
+        values["--adam-beta1"] = 0.97
     if stop is not None:
         values["--exit-interval"] = stop
     flags = [str(word) for pair in values.items() for word in pair]

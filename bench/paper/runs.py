@@ -61,7 +61,7 @@ class Sparse:
     ramp_power: float
     damping: int = 0
     delay: int = 0
-    recommended: bool = False  # Other damped runs raise the rate and beta1, as release 0.5.0 did.
+    recommended: bool = False
     # scape then chooses the options, and a nonzero ramp_steps shortens its warm-up. The other
     # fields only serve the estimates, which must work without the package.
     recipe: str | None = None

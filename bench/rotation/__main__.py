@@ -67,7 +67,8 @@ def main(argv: list[str] | None = None) -> int:
     experiment = EXPERIMENTS[args.experiment]
     size, target = experiment.size, args.target or experiment.target
     size = replace(size, steps=args.steps or size.steps, batch=args.batch or size.batch)
-    device = torch.device(args.device or ("cuda" if torch.cuda.is_available() else "cpu"))
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    device = torch.device(args.device or accelerator or "cpu")
     if device.type == "cpu":
         tune_process()
     torch.backends.cuda.matmul.allow_tf32 = True

@@ -55,7 +55,7 @@ def parse() -> argparse.Namespace:
         choices=["recommended", "slow_links", "none"],
         help="default: none with --damping or --delay, else the checkpoint's, or recommended",
     )
-    add("--damping", type=int, help="without a recipe and --delay, lr and beta1 rise")
+    add("--damping", type=int, help="directions per matrix; 0 turns damping off")
     add("--delay", type=int, choices=[0, 1], help="1 sends beside the next step")
     add("--batch", type=int, default=16, help="sequences per step, of all replicas together")
     add("--micro-batches", type=int, metavar="N", help="parts of --batch, to divide by speed")
@@ -92,8 +92,6 @@ def sparse_options(args: argparse.Namespace) -> dict[str, Any]:
         options["lr"] *= 2 if args.recipe == "slow_links" else 1
     elif not args.damping:
         options.update(damping=0, ramp_steps=100)
-    elif args.delay is None:
-        options.update(lr=4.5e-3, betas=(0.97, 0.95))  # as in 0.5.0
     return options
 
 

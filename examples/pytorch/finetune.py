@@ -38,7 +38,7 @@ def parse() -> argparse.Namespace:
     add("--dtype", choices=["float32", "bfloat16"], default="float32", help="of the weights")
     add("--lora", type=int, metavar="RANK", help="train LoRA adapters instead of all weights")
     add("--density", type=float, help="fraction of the gradient that scape sends; default: 0.1")
-    add("--damping", type=int, help="in place of the recipe; without --delay, beta1 is 0.97")
+    add("--damping", type=int, help="in place of the recipe; 0 warms up for 3/4 of the run")
     add("--delay", type=int, choices=[0, 1], help="in place of the recipe; 1 sends a step late")
     add("--ddp", action="store_true", help="the baseline: DistributedDataParallel and AdamW")
     add("--steps", type=int, default=100)
@@ -95,14 +95,13 @@ def main() -> None:
             max_steps=args.steps,
             learning_rate=args.lr or (5e-4 if args.lora else 5e-5),
             warmup_steps=args.steps // 10,
-            adam_beta1=0.97 if args.damping and args.delay is None else 0.9,  # as in 0.5.0
             adam_beta2=0.95,
             per_device_train_batch_size=args.batch,
             per_device_eval_batch_size=args.batch,
             logging_steps=max(1, args.steps // 10),
             save_steps=args.save_every,
             save_total_limit=2,
-            use_cpu=not torch.cuda.is_available(),
+            use_cpu=not torch.accelerator.is_available(),
             ddp_find_unused_parameters=False,
             report_to="none",
         ),
@@ -111,9 +110,8 @@ def main() -> None:
         trainer = transformers.Trainer(**setup)
     else:
         # Without further options, Trainer has the recommended recipe.
-        options = {} if args.density is None else {"density": args.density}
-        if args.damping is not None or args.delay is not None:
-            options.update(damping=args.damping or 0, delay=args.delay or 0)
+        flags = {"density": args.density, "damping": args.damping, "delay": args.delay}
+        options = {name: value for name, value in flags.items() if value is not None}
         trainer = Trainer(**setup, scape=options)
 
     before = trainer.evaluate()["eval_loss"]

@@ -48,7 +48,7 @@ def parse_arguments() -> argparse.Namespace:
         "--density 1, else the checkpoint's, or recommended",
     )
     add("--density", type=float, help="default: 0.1, or the recipe's")
-    add("--damping", type=int, help="without a recipe and --delay, beta1 is 0.97")
+    add("--damping", type=int, help="directions per matrix; 0 turns damping off")
     add("--delay", type=int, choices=[0, 1], help="1 sends beside the next step")
     add("--dense", action="store_true", help="Megatron's own Adam and all-reduce")
     add("--save-adamw-state", action="store_true", help="lets --dense go on from the checkpoint")
@@ -118,8 +118,6 @@ def build_optimizer(args: argparse.Namespace, model: DistributedDataParallel) ->
         options["recipe"] = args.recipe
     else:
         options["ramp_steps"] = 0 if args.damping else args.steps // 4
-        if args.damping and args.delay is None:
-            config.adam_beta1 = 0.97  # as in 0.5.0
     options["save_adamw_state"] = args.save_adamw_state
     return get_megatron_optimizer(config, [model], scape=options)
 

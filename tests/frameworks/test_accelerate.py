@@ -42,7 +42,7 @@ def raises(message):
 
 def run_length(folder):
     def densities(options, schedule=None, **arguments):
-        options = {"recipe": None, **options}
+        options = {"damping": 0, **options}
         accelerator, (model, optimizer) = Accelerator(scape=options, **arguments), linear()
         scheduler, optimizer, model = accelerator.prepare(
             schedule and schedule(optimizer), optimizer, model
@@ -58,24 +58,22 @@ def run_length(folder):
     def cosine(steps):
         return lambda optimizer: transformers.get_cosine_schedule_with_warmup(optimizer, 1, steps)
 
-    expected = densities({"ramp_steps": 4})
-    assert expected != densities({"ramp_steps": 8})
+    expected = densities({"ramp_steps": 12, "ramp_power": 0.5})
+    assert expected != densities({"ramp_steps": 8, "ramp_power": 0.5})
+    assert densities({"ramp_steps": 12}) == densities({"total_steps": 16, "ramp_power": 1})
     assert expected == densities({"total_steps": 16}, cosine(1000))
     assert expected == densities({}, cosine(32))
     assert expected == densities({}, cosine(16), dataloader_config=DataLoaderConfiguration(True))
     assert expected == densities({}, lambda opt: lr_scheduler.OneCycleLR(opt, 1e-3, 32))
     assert expected == densities({}, lambda opt: transformers.get_wsd_schedule(opt, 2, 10, 32))
     assert densities({"density": 1, "optimizer_class": scape.SparseAdamS}) == [1] * 6
-    damped = densities({"damping": 8})
-    assert damped != expected
     for schedule, arguments in (
         (None, {}),
         (lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, 32), {}),
         (cosine(32), {"step_scheduler_with_optimizer": False}),
     ):
-        assert damped == densities({}, schedule, **arguments)
         with raises(".*total_steps"):
-            densities({"damping": 0}, schedule, **arguments)
+            densities({}, schedule, **arguments)
 
 
 def test_run_length(launch):

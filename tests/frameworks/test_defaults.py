@@ -39,7 +39,9 @@ def defaults(folder, framework):
             ({"density": 0.05}, [8, 64, delay, False]),
             ({"recipe": "recommended"}, [8, 64, 1, True]),
             ({"recipe": "slow_links", "delay": 0}, [16, 64, 0, True]),
-            (w.NO_RECIPE, [0, 1, 0, False]),
+            ({"recipe": None}, [8, 64, 0, False]),
+            ({"delay": 1}, [8, 64, 1, False]),
+            ({"damping": 0}, [0, 3, 0, False]),
             ({"damping": 4}, [4, 0, 0, False]),
             (w.DENSE, [0, 0, 0, False]),
         ]
@@ -47,6 +49,8 @@ def defaults(folder, framework):
         with announcements() as said:
             assert settings_under(framework, folder / str(i), options) == expected, options
         assert not said
+    undamped = {"recipe": "recommended", "damping": 0}
+    assert settings_under(framework, folder / "undamped", undamped) == [0, 3, 0, True]
 
 
 @pytest.mark.parametrize("framework", RUNS)
@@ -67,6 +71,19 @@ def test_a_run_keeps_the_recipe_that_it_was_saved_with(launch, framework):
     launch(resumes, framework)
 
 
+def resumes_undamped(folder, framework):
+    script, file = RUNS[framework]
+    whole = script(folder / "whole", {"ramp_steps": 2, "wire": "bfloat16"})
+    undamped = {"damping": 0, "wire": "bfloat16"}
+    assert torch.equal(script(folder / "again", undamped, folder / "whole" / file), whole)
+    assert not torch.equal(script(folder / "fresh", undamped), whole)
+
+
+@pytest.mark.parametrize("framework", RUNS)
+def test_an_undamped_run_keeps_the_warm_up_that_it_was_saved_with(launch, framework):
+    launch(resumes_undamped, framework)
+
+
 def resumes_earlier_default(folder, framework):
     """Each run saves after 2 of 12 steps, inside the warm-up of a quarter."""
     script, file = RUNS[framework]
@@ -74,6 +91,7 @@ def resumes_earlier_default(folder, framework):
         with as_release_0_7():
             whole = script(folder / "old", w.NO_RECIPE)
         assert torch.equal(script(folder / "new", {}, folder / "old" / file), whole)
+        assert torch.equal(script(folder / "same", {"damping": 0}, folder / "old" / file), whole)
         assert not torch.equal(script(folder / "fresh", {}), whole)
         if framework != "Accelerate":  # whose script always resumes after step 2
             later = folder / "new" / file.replace("2", "4")

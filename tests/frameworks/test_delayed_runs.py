@@ -34,7 +34,7 @@ def saved_weights(folder, framework):
 def resume_and_end(folder, framework, mode):
     script, file = RUNS[framework]
     # 4 bits can round the effect of a short delay away.
-    mode = {**mode, **w.NO_RECIPE, "wire": "bfloat16"}
+    mode = {**mode, "ramp_steps": 1, "wire": "bfloat16"}
     plain, whole = script(folder / "plain", mode), script(folder / "whole", {**mode, **DELAY})
     assert not torch.equal(whole, plain) and same_on_all_ranks(whole)
     assert torch.equal(script(folder / "again", {**mode, **DELAY}, folder / "whole" / file), whole)
@@ -53,7 +53,7 @@ def test_a_resume_is_bitwise_and_the_last_checkpoint_is_complete(launch, framewo
 def damp(folder, framework):
     script, file = RUNS[framework]
     with pytest.warns(UserWarning, match="the delay begins in step 1 without damping"):
-        script(folder / "early", DELAY)
+        script(folder / "early", {**DELAY, "ramp_steps": 1})
     warnings.filterwarnings("error", "scape")
     damped = {**DELAY, **OVERLAP, "damping": 4}
     whole = script(folder / "whole", damped)
@@ -64,7 +64,7 @@ def damp(folder, framework):
 
 @pytest.mark.gloo_only("tests/pytorch has damping on GPUs")
 @pytest.mark.parametrize("framework", RUNS)
-def test_the_default_warm_up_is_none_with_damping_and_too_short_without(launch, framework):
+def test_an_early_delay_needs_damping_which_alone_has_no_warm_up(launch, framework):
     launch(damp, framework)
 
 

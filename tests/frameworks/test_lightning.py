@@ -123,7 +123,7 @@ def unknown_length(folder):
         module = Regression(lambda parameters: torch.optim.AdamW([{"params": parameters, **group}]))
         return fit(folder, options, module, iter(Batches()))[1]
 
-    damped = weights({"damping": 8})
+    damped = weights({"damping": 8, "ramp_steps": 1})
     assert torch.equal(weights({"recipe": None}), damped)
     assert not torch.equal(weights({"recipe": None}, damping=0), damped)
     assert torch.equal(weights({}), weights({"damping": 8, "ramp_steps": 1, "delay": 1}))

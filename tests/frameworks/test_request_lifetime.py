@@ -144,6 +144,9 @@ def test_lightning_forgets_the_limit_of_a_dropped_step(launch):
     launch(drops_under_lightning)
 
 
+UNDAMPED = {"damping": 0}  # with a sparsity warm-up of three quarters of the run
+
+
 def warm_up(densities):
     return densities.index(min(densities))
 
@@ -171,12 +174,12 @@ def retries(folder):
         Trainer(model, args, train_dataset=rows(96), callbacks=[densities], scape=options).train()
         return densities.seen
 
-    expected = run(w.NO_RECIPE, 2)
-    assert (len(expected), warm_up(expected)) == (24, 6)
-    assert run(w.NO_RECIPE, 4) == expected
-    assert warm_up(run(w.NO_RECIPE, 4, failing_call=2)) == 4  # the optimizer keeps its two steps
+    expected = run(UNDAMPED, 2)
+    assert (len(expected), warm_up(expected)) == (24, 18)
+    assert run(UNDAMPED, 4) == expected
+    assert warm_up(run(UNDAMPED, 4, failing_call=2)) == 16  # the optimizer keeps its two steps
     assert warm_up(run({"ramp_steps": 9}, 4)) == 9
-    assert warm_up(run({**w.NO_RECIPE, "total_steps": 36}, 4)) == 9
+    assert warm_up(run({**UNDAMPED, "total_steps": 20}, 4)) == 15
     assert warm_up(run({"recipe": "recommended", "delay": 0}, 4)) == 1
 
 
@@ -185,9 +188,9 @@ def test_the_warm_up_follows_trainers_search_for_a_batch_size(launch):
 
 
 def new_schedule(folder):
-    accelerator, model = Accelerator(scape=w.NO_RECIPE), Regression()
+    accelerator, model = Accelerator(scape=UNDAMPED), Regression()
     optimizer = w.adamw(model.parameters())
-    for steps in (8, 40):
+    for steps in (8, 16):
         schedule = transformers.get_linear_schedule_with_warmup(optimizer, 0, 2 * steps)
         model, optimizer, _ = accelerator.prepare(model, optimizer, schedule)
     optimizer, densities = accelerator.prepare(optimizer), []
@@ -195,7 +198,7 @@ def new_schedule(folder):
         accelerator.backward(model(batch(step))["loss"])
         optimizer.step()
         densities.append(optimizer.optimizer.report()["density"])
-    assert warm_up(densities) == 10
+    assert warm_up(densities) == 12
 
 
 def test_the_warm_up_follows_a_new_schedule_under_accelerate(launch):
@@ -208,9 +211,9 @@ class Lengthen(lightning.Callback):
 
 
 def changed_by_callbacks(folder):
-    assert warm_up(fit(folder, w.NO_RECIPE, Module(), 8, callbacks=Lengthen()).densities) == 6
+    assert warm_up(fit(folder, UNDAMPED, Module(), 8, callbacks=Lengthen()).densities) == 18
     finder = LearningRateFinder(num_training_steps=8, early_stop_threshold=None, update_attr=False)
-    assert warm_up(fit(folder, w.NO_RECIPE, Module(), 24, callbacks=finder).densities) == 6
+    assert warm_up(fit(folder, UNDAMPED, Module(), 24, callbacks=finder).densities) == 18
 
 
 def test_the_warm_up_follows_lightnings_callbacks(launch):

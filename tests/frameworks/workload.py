@@ -28,7 +28,7 @@ WARMUP = 2
 WEIGHT_DECAY = 0.1
 MAX_NORM = machine.size(0.25, emulated=0.02)  # below every step's norm
 DENSE = {"density": 1, "wire": "float32"}
-NO_RECIPE = {"recipe": None}  # undamped, with a sparsity warm-up of a quarter of the run
+NO_RECIPE = {"ramp_steps": STEPS // 4}
 
 
 @dataclasses.dataclass

@@ -20,7 +20,7 @@ def defaults(folder):
     assert rule_of(Run(RECIPE)) == [8, 64, 1, False]
     assert rule_of(Run({**RECIPE, "save_adamw_state": True}, ddp=OVERLAP)) == [8, 64, 0, True]
     with as_release_0_7():
-        run = Run({"recipe": None}).train(2).save(folder / "old")
+        run = Run({"damping": 8}).train(2).save(folder / "old")
     resumed = Run({}).load(folder / "old")
     assert rule_of(resumed) == [8, 0, 0, False] and resumed.train(2).distance(run.train(2)) == 0
 

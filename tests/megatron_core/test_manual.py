@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import machine
 import on_cpu
 import pytest
-import released_names
 import torch.distributed as dist
 from manual_blocks import ROOT, manual_blocks
 from recipes import recommending
@@ -108,7 +107,3 @@ def test_the_commands_without_a_gpu(tmp_path):
     )
     assert "step 50:" in first and "resumed after step 50" in second
     assert float(re.search(r"step 100: loss (\S+), density 0.11", second)[1]) < 3
-
-
-def test_released_names_import():
-    released_names.check("megatron_core")

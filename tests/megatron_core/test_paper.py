@@ -20,6 +20,7 @@ sys.path.append(str(ROOT))
 from bench.paper import arguments, launch, log, models, node, runs, tokens  # noqa: E402
 from bench.paper.__main__ import main  # noqa: E402
 
+DAMPED = "adamw-0.1-float4-damped"
 PAPERS_RUNS = "--densities dense 0.1 0.01"
 # `python` only notes how it was called. sbatch runs the job at once, and srun one task.
 STAND_INS = {
@@ -90,6 +91,15 @@ def test_a_dry_run_prints_all_eight_commands_and_starts_nothing(paper, cluster):
     assert "--global-batch-size 1024 --micro-batch-size 16 " in commands[7]
 
 
+def store_damped_run(out):
+    """As 0.6.0 did, beside a dense run."""
+    settings = json.loads((out / "llama-500m/dense" / runs.SETTINGS).read_text())
+    settings["sparse"] = {"optimizer": "adamw", "density": 0.1, "wire": "float4", "ramp_steps": 0}
+    settings["sparse"].update(ramp_power=1.0, damping=8, delay=1)
+    (folder := out / "llama-500m" / DAMPED).mkdir()
+    (folder / runs.SETTINGS).write_text(json.dumps(settings))
+
+
 def test_the_recommended_run_comes_first_and_has_the_dense_runs_hyperparameters(paper):
     line = "--slurm --models llama --llama-data text"
     calls = paper(f"{line} --optimizer adams --wire float8 --ramp-steps 5").calls
@@ -102,12 +112,7 @@ def test_the_recommended_run_comes_first_and_has_the_dense_runs_hyperparameters(
     for flag in ("--optimizer adams", "--wire float8", "--ramp-steps 5"):
         assert f"{flag.split()[0]} needs a " in paper(f"--densities recommended {flag}").errors
 
-    # A damped run that 0.6.0 stored keeps its folder.
-    assert paper(f"{line} --densities damped").status == 0
-    stored = paper.out / "llama-500m/adamw-0.1-float4-damped" / runs.SETTINGS
-    settings = json.loads(stored.read_text())
-    del settings["sparse"]["recommended"]
-    stored.write_text(json.dumps(settings))
+    store_damped_run(paper.out)
     assert paper("--report").status == 0
     report = (paper.out / "report.md").read_text(encoding="utf-8")
     rows = [row for row in report.splitlines() if "| 0 of 100000 |" in row]
@@ -126,11 +131,15 @@ def test_a_recommended_run_of_an_earlier_release_keeps_its_settings(paper):
     assert '"ramp_steps": 0, "ramp_power": 1.0, "damping": 8, "delay": 1' in call
 
 
-def test_the_damped_run_has_the_recipe(paper):
-    printed = paper("--dry-run --models llama --densities damped").printed
+def test_a_stored_run_resumes_by_its_name_with_its_own_settings(paper):
+    line = "--slurm --models llama --llama-data text --densities"
+    assert "holds no run" in paper(f"{line} {DAMPED}").errors
+    assert paper(f"{line} dense").status == 0
+    store_damped_run(paper.out)
+    printed = paper(f"--dry-run {line} {DAMPED}").printed
     assert "llama-500m/adamw-0.1-float4-damped" in printed and '"damping": 8, "delay": 1' in printed
     assert "--lr 0.00045 --min-lr 4.5e-05 " in printed and "--adam-beta1 0.97 " in printed
-    assert "--ramp-steps needs a density" in paper("--densities damped --ramp-steps 5").errors
+    assert "--ramp-steps needs a density" in paper(f"--densities {DAMPED} --ramp-steps 5").errors
 
 
 def test_only_several_nodes_average_densely_within_each(paper):

@@ -73,12 +73,12 @@ def test_the_tiny_experiment_trains_resumes_and_reports(ranks, tmp_path, monkeyp
     paper("--models llama --densities dense 0.01")
     assert [path.name for path in dense.checkpoints.glob("iter_*")] == ["iter_0000006"]
 
-    gpt, *llamas = paper("--models gpt --densities damped")
+    gpt, *llamas = paper("--models gpt --densities recommended")
     whole = results(gpt)
     (gpt.folder / runs.FINISHED).unlink()  # as after a kill during the last save
     gpt.tracker.write_text("3")
     (gpt.checkpoints / "latest_train_state.pt").unlink()  # Megatron prefers it to the tracker
-    paper("--models gpt --densities damped")
+    paper("--models gpt --densities recommended")
     assert results(gpt) == whole  # with dropout
 
     for run in (gpt, *llamas):

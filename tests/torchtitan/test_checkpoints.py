@@ -134,8 +134,8 @@ def resume_in_other_ways(folder):
     resumed = train(config, SPARSE, checkpointer=checkpointer("run", 3, load_step=3))
     assert distance(run, plain) == distance(resumed, plain) == 0
 
-    longer = replace(config.training, steps=16)  # changes the default of ramp_steps
-    options = {**SPARSE, "overlap_backward": False}
+    longer = replace(config.training, steps=16)
+    options = {**SPARSE, "ramp_steps": 4, "overlap_backward": False}
     run = train(config, options, until=8, training=longer, checkpointer=checkpointer("run", 3))
     assert len(run.losses) == 2 and run.optimizer.report()["step"] == 7
 

@@ -37,7 +37,7 @@ def test_the_recipe_is_the_default_and_a_resumed_run_keeps_it(launch):
 
 def earlier_default(folder):
     config = small_config(folder, steps=8)
-    resumed = resumed_without_options(config, {"recipe": None}, as_release_0_7())
+    resumed = resumed_without_options(config, {"ramp_steps": 2}, as_release_0_7())
     assert rule_of(resumed) == [0, 2, 0, True]
 
 

@@ -31,7 +31,7 @@ def test_so_does_a_split_model(launch, layout):
 
 
 def damp(folder):
-    config, damped = small_config(folder, Layout(), 2, steps=4), {**DELAYED, "damping": 8}
+    config, damped = small_config(folder, Layout(), 2, steps=4), {"damping": 8, "delay": 1}
     with pytest.warns(UserWarning, match="the delay begins in step 1 without damping"):
         train(config, DELAYED, until=1)
     whole = train(config, damped)
@@ -41,5 +41,5 @@ def damp(folder):
 
 
 @pytest.mark.gloo_only("tests/pytorch has damping on GPUs")
-def test_the_default_warm_up_is_none_with_damping_and_too_short_without(launch):
+def test_an_early_delay_needs_damping_which_alone_has_no_warm_up(launch):
     launch(2, damp)

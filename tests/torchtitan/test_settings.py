@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from functools import reduce
 
 import pytest
-import released_names
 import scape
 import scape.integrations.torchtitan
 import torch
@@ -87,7 +86,8 @@ def test_defaults():
         return settings.options_of(config_with({"training.steps": 1000}, **options)).arguments
 
     assert arguments().keys() == {"recipe", "overlap_backward"}
-    assert arguments(recipe=None) == {"recipe": None, "ramp_steps": 250, "overlap_backward": True}
+    assert arguments(recipe=None) == {"recipe": None, "overlap_backward": True}
+    assert arguments(damping=0)["recipe"].undamped_steps == 1000
     assert arguments(damping=8) == {"damping": 8, "overlap_backward": True}
 
 
@@ -113,7 +113,3 @@ def test_overlap_is_off_or_refused(monkeypatch, path, value, message):
 def test_the_config_can_be_logged():
     config = config_with({}, optimizer_class=scape.SparseAdamS, residual_dtype=torch.bfloat16)
     assert json.loads(json.dumps(config.to_dict()))["scape"]["residual_dtype"] == "torch.bfloat16"
-
-
-def test_released_names_import():
-    released_names.check("torchtitan")

@@ -29,9 +29,10 @@ def compare(folder, layout, steps):
     assert exact.optimizer.overlap_backward == (layout.pp == 1)
 
     config, saved = small_config(folder, layout, dist.get_world_size(), steps), steps - 3
-    sparse = train(config, SPARSE, checkpointer=checkpointer("run", saved))
+    options = {**SPARSE, "ramp_steps": steps // 4}
+    sparse = train(config, options, checkpointer=checkpointer("run", saved))
     assert sparse.parted == []
-    resumed = train(config, SPARSE, checkpointer=checkpointer("run", saved, load_step=saved))
+    resumed = train(config, options, checkpointer=checkpointer("run", saved, load_step=saved))
     assert distance(resumed, sparse) == 0
     assert resumed.losses == sparse.losses[saved:]
     # With accumulation, torchtitan all-reduces some gradients more than once.
@@ -65,7 +66,7 @@ def test_dense_run_bytes_copies_and_resume(launch, record_property, request, lay
 
 
 def overlapped_steps(folder):
-    config, options = small_config(folder, steps=3), {**SPARSE, "ramp_steps": 1, "buckets": 2}
+    config, options = small_config(folder, steps=3), {**SPARSE, "buckets": 2}
     exact = train(config, EXACT)
     expect_dense_run(exact, train(config))
     sparse = train(config, options)

@@ -25,7 +25,7 @@ from torchtitan.models.common.linear import GroupedLinear
 
 RECIPE = manual_blocks("pytorch/torchtitan.md", "python")[0]()
 EXACT = {"density": 1, "wire": "float32"}
-SPARSE = {"density": 0.1, "recipe": None}  # with a warm-up of a quarter of the run
+SPARSE = {"density": 0.1, "ramp_steps": 1}
 LENGTH = 32
 
 

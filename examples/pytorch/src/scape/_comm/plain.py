@@ -106,7 +106,7 @@ class Encoder:
 
 
 class Decoder:
-    """Rebuilds values from an Encoder's trees and tensors. A tag has a method `_decode_<tag>`."""
+    """Rebuilds values from an Encoder's trees and tensors. A tag has a method `decode_<tag>`."""
 
     def __init__(self, tensors: Sequence[torch.Tensor]) -> None:
         self._tensors = tensors
@@ -114,45 +114,45 @@ class Decoder:
     def decode(self, node: Any) -> Any:
         if not isinstance(node, list):
             return node
-        return getattr(self, f"_decode_{node[0]}")(*node[1:])
+        return getattr(self, f"decode_{node[0]}")(*node[1:])
 
-    def _decode_sequence(self, kind: str, items: list[Any]) -> Any:
+    def decode_sequence(self, kind: str, items: list[Any]) -> Any:
         return _SEQUENCES[kind](map(self.decode, items))
 
-    def _decode_mapping(self, kind: str, keys: list[Any], values: list[Any], others: Any) -> Any:
+    def decode_mapping(self, kind: str, keys: list[Any], values: list[Any], others: Any) -> Any:
         mapping = _MAPPINGS[kind](dict(zip(map(self.decode, keys), map(self.decode, values))))
         if attributes := self.decode(others):
             vars(mapping).update(attributes)
         return mapping
 
-    def _decode_defaultdict(self, factory: int, items: Any) -> Any:
+    def decode_defaultdict(self, factory: int, items: Any) -> Any:
         return defaultdict(_FACTORIES[factory], self.decode(items))
 
-    def _decode_deque(self, items: list[Any], most: int | None) -> Any:
+    def decode_deque(self, items: list[Any], most: int | None) -> Any:
         return deque(map(self.decode, items), most)
 
-    def _decode_bytes(self, text: str) -> bytes:
+    def decode_bytes(self, text: str) -> bytes:
         return text.encode("latin1")
 
-    def _decode_numpy(self, text: str, dtype: str, shape: list[int] | None) -> Any:
+    def decode_numpy(self, text: str, dtype: str, shape: list[int] | None) -> Any:
         # frombuffer refuses object dtypes, so a peer cannot create arbitrary objects here.
         values = np.frombuffer(text.encode("latin1"), dtype)
         return values[0] if shape is None else values.reshape(shape).copy()
 
-    def _decode_tensor(self, i: int) -> Any:
+    def decode_tensor(self, i: int) -> Any:
         return self._tensors[i]
 
-    def _decode_dtype(self, name: str) -> Any:
+    def decode_dtype(self, name: str) -> Any:
         if not isinstance(dtype := vars(torch)[name], torch.dtype):
             raise TypeError(f"{name} is no dtype")
         return dtype
 
-    def _decode_error(self, name: str, text: str) -> Any:
+    def decode_error(self, name: str, text: str) -> Any:
         if not issubclass(error := vars(builtins)[name], Exception):
             raise TypeError(f"{name} is no error")
         return error(str(text))
 
-    def _decode_record(self, module: str, name: str, nodes: list[Any]) -> Any:
+    def decode_record(self, module: str, name: str, nodes: list[Any]) -> Any:
         """Rebuilds one of scape's enums, exceptions, dataclasses or NamedTuples. For safety, it
         imports no module and does not call the constructors of dataclasses and NamedTuples."""
         kind, fields = vars(sys.modules[module])[name], [*map(self.decode, nodes)]

@@ -58,8 +58,8 @@ def resumed(
             expect_present(parts[key], f"the state's entry '{key}'", ValueError)
     notes = read_notes(parts.get(f"{rank}-notes"))
     recommended = {**values_of(options.recipe), "delay_start": -1}
-    if "settings" in notes:
-        record = _still_wanted(options, notes["settings"], recommended)
+    if saved := notes.get("settings"):
+        record = _still_wanted(options, saved, recommended)
     else:
         sections = Record(parts[rank], parts.get(f"{rank}-checksums"), rank).header["sections"]
         record = {**recommended, **inferred_settings(sections, notes, options.recipe, run_length)}

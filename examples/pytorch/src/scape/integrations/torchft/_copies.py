@@ -172,13 +172,13 @@ class Decoder(plain.Decoder):
     def state_dict(self) -> Any:
         return self.decode(self._tree)
 
-    def _decode_number(self, i: int) -> Any:
+    def decode_number(self, i: int) -> Any:
         return self._tensors[i].item()
 
-    def _decode_weight(self, i: int) -> Any:
+    def decode_weight(self, i: int) -> Any:
         return self._own_weights[i].detach()
 
-    def _decode_copy(self, i: int, sharding: str | None, is_parameter: bool, grad: bool) -> Any:
+    def decode_copy(self, i: int, sharding: str | None, is_parameter: bool, grad: bool) -> Any:
         tensor = self._tensors[i].clone()
         if sharding is not None:
             if (like := self._like.get(sharding)) is None:
@@ -187,7 +187,7 @@ class Decoder(plain.Decoder):
             tensor = DTensor.from_local(tensor, *where, shape=like.shape, stride=like.stride())
         return torch.nn.Parameter(tensor, grad) if is_parameter else tensor.requires_grad_(grad)
 
-    def _decode_object(self, held: _Object | str) -> Any:
+    def decode_object(self, held: _Object | str) -> Any:
         if isinstance(held, _Object):
             return copy.deepcopy(held.value)
         data = bytes.fromhex(held)

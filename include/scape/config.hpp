@@ -40,6 +40,16 @@
 #define SCAPE_NOINLINE
 #endif
 
+//! These two apply to the host's copy of a function that kernels call too. On the device, a call
+//! would cost registers.
+#if defined(__CUDA_ARCH__)
+#define SCAPE_HOST_COLD
+#define SCAPE_HOST_NOINLINE
+#else
+#define SCAPE_HOST_COLD SCAPE_COLD
+#define SCAPE_HOST_NOINLINE SCAPE_NOINLINE
+#endif
+
 namespace scape {
 
 //! One word of a packed mask: bit i of word w is element 64 w + i.

@@ -73,9 +73,9 @@ class lagged_mask_allgather {
       : layout_(&layout), rank_(rank), lag_(lag), storage_(storage) {
     constexpr auto who = "lagged_mask_allgather";
     detail::expect(lag >= 0, who, "the lag is negative");
-    detail::expect(
-        rank >= 0 && rank < layout.shards(), who,
-        detail::concat({"rank ", rank, " is not one of the layout's ", layout.shards()}));
+    detail::expect(rank >= 0 && rank < layout.shards(), who, [&] {
+      return detail::concat({"rank ", rank, " is not one of the layout's ", layout.shards()});
+    });
     auto const compact = compact_storage_words(layout, lag);
     if (std::ssize(storage) != compact) {
       detail::expect_equal(who, "the length of the storage", std::ssize(storage),

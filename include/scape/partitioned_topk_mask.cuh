@@ -149,9 +149,15 @@ void partitioned_topk_mask(cuda_context const& ctx, layout const& layout, send_p
   detail::block_scratch const blocks(layout, memory);
   detail::runtime<cuda_context>::enqueue_clear(who, ctx, std::as_writable_bytes(blocks.mask));
   mask_fill<2 * range_table::capacity> fill(who, ctx, mask.data());
+  auto const select = [&](auto const& ranking, detail::topk_task const& task) {
+    launcher.select(ranking, task);
+  };
   detail::select_groups(
-      who, ctx, layout, plan, shard, detail::checked_score(statistic), mask, options, blocks,
-      [&](auto const& ranking, detail::topk_task const& task) { launcher.select(ranking, task); },
+      who, ctx, layout, plan, shard, mask, options, blocks,
+      [&](layout::selection_group const& group, detail::topk_task const& task) {
+        detail::rank_group(who, ctx, layout, group, task, detail::checked_score(statistic), blocks,
+                           select);
+      },
       [&](index_range range, bool bit) { fill.add(range, bit); });
   for (auto const& part : layout.group_ranges(shard)) {
     if (part.frozen) fill.add(part.range, false);

@@ -126,13 +126,27 @@ struct topk_task {
   topk_hint* hint;  //!< may be null
 };
 
-//! Calls select(statistic, topk_task) for the groups that a statistic decides, and afterwards
+//! Selects within one group by calling select(statistic, topk_task). `task` counts elements, but
+//! with block top-k its masks have one bit per block, and the blocks' scores are ranked.
+template <class Context, class F, class Select>
+void rank_group(caller who, Context const& ctx, layout const& layout,
+                layout::selection_group const& group, topk_task const& task, F const& statistic,
+                block_scratch const& blocks, Select const& select) {
+  auto const& ranking = statistic_of_group(statistic, task.k, task.length);
+  auto const unit = layout.block_length();
+  if (unit == 1) return select(ranking, task);
+  score_blocks(who, ctx, task.ranges, unit, ranking, blocks.scores.data());
+  select(stored_score{blocks.scores.data()},
+         topk_task{group.blocks, task.length / unit, task.k / unit, task.exclude, task.mask,
+                   task.hint});
+}
+
+//! Calls rank(group, topk_task) for the groups that a statistic decides, and afterwards
 //! fill(range, bit) for the ranges of the others. blocks.mask must start as zeros.
-template <class Context, class F, class Select, class Fill>
+template <class Context, class Rank, class Fill>
 void select_groups(caller who, Context const& ctx, layout const& layout, send_plan const& plan,
-                   int shard, F const& statistic, std::span<mask_word> mask,
-                   topk_options const& options, block_scratch const& blocks, Select const& select,
-                   Fill const& fill) {
+                   int shard, std::span<mask_word> mask, topk_options const& options,
+                   block_scratch const& blocks, Rank const& rank, Fill const& fill) {
   auto const groups = layout.groups(shard);
   auto const k_of = [&](std::size_t g) {
     bool const always = groups[g].policy == span_policy::always;
@@ -150,16 +164,9 @@ void select_groups(caller who, Context const& ctx, layout const& layout, send_pl
   for (std::size_t g = 0; g < groups.size(); ++g) {
     if (!is_ranked(g)) continue;
     auto const& group = groups[g];
-    auto const& ranking = statistic_of_group(statistic, k_of(g), group.length);
     auto* const hint = options.hints.empty() ? nullptr : &options.hints[g];
-    if (unit == 1) {
-      select(ranking, topk_task{group.ranges, group.length, k_of(g), exclude, mask.data(), hint});
-    } else {
-      score_blocks(who, ctx, group.ranges, unit, ranking, blocks.scores.data());
-      select(stored_score{blocks.scores.data()},
-             topk_task{group.blocks, group.length / unit, k_of(g) / unit, exclude,
-                       blocks.mask.data(), hint});
-    }
+    auto* const bits = unit == 1 ? mask.data() : blocks.mask.data();
+    rank(group, topk_task{group.ranges, group.length, k_of(g), exclude, bits, hint});
   }
   if (unit > 1) {
     runtime<Context>::for_each_index(
@@ -171,6 +178,21 @@ void select_groups(caller who, Context const& ctx, layout const& layout, send_pl
     if (is_ranked(g)) continue;
     for (auto const& range : groups[g].ranges) fill(range, k_of(g) != 0);
   }
+}
+
+//! The host's select_groups() and its fills, compiled once for all statistics. `self` is the first
+//! argument of `rank`.
+SCAPE_NOINLINE inline void select_on_host(
+    caller who, host_context const& ctx, layout const& layout, send_plan const& plan, int shard,
+    std::span<mask_word> mask, topk_options const& options, block_scratch const& blocks,
+    void const* self, void (*rank)(void const*, layout::selection_group const&, topk_task const&)) {
+  std::ranges::fill(layout.block_length() == 1 ? mask : blocks.mask, mask_word{0});
+  select_groups(
+      who, ctx, layout, plan, shard, mask, options, blocks,
+      [&](auto const& group, topk_task const& task) { rank(self, group, task); },
+      [&](index_range range, bool bit) {
+        if (bit) set_range(mask, range);
+      });
 }
 
 }  // namespace detail
@@ -211,17 +233,20 @@ void partitioned_topk_mask(host_context const& ctx, layout const& layout, send_p
   arena memory(ctx.scratch, op);
   detail::block_scratch const blocks(layout, memory);
   auto const inner = detail::with_scratch(ctx, memory);
-  std::ranges::fill(layout.block_length() == 1 ? mask : blocks.mask, mask_word{0});
-  detail::select_groups(
-      op, ctx, layout, plan, shard, detail::checked_score(statistic), mask, options, blocks,
-      [&](auto const& ranking, detail::topk_task const& t) {
-        auto const& ranked = detail::topk::shared_if<detail::topk::shares_selection<F>>(ranking);
-        detail::topk::selection(inner, t.ranges, t.length, t.exclude, ranked, t.k, t.mask,
-                                options.nan == nan_policy::last)
-            .run(t.hint);
-      },
-      [&](index_range range, bool bit) {
-        if (bit) detail::set_range(mask, range);
+  auto const select = [&](auto const& ranking, detail::topk_task const& t) {
+    auto const& ranked = detail::topk::shared_if<detail::topk::shares_selection<F>>(ranking);
+    detail::topk::selection(inner, t.ranges, t.length, t.exclude, ranked, t.k, t.mask,
+                            options.nan == nan_policy::last)
+        .run(t.hint);
+  };
+  auto const rank = [&](layout::selection_group const& group, detail::topk_task const& task) {
+    detail::rank_group(op, ctx, layout, group, task, detail::checked_score(statistic), blocks,
+                       select);
+  };
+  detail::select_on_host(
+      op, ctx, layout, plan, shard, mask, options, blocks, &rank,
+      [](void const* self, layout::selection_group const& group, detail::topk_task const& task) {
+        (*static_cast<decltype(rank)*>(self))(group, task);
       });
 }
 

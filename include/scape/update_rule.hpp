@@ -82,7 +82,7 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE float square_root(float x) noexcept {
 class decay {
  public:
   decay() = default;
-  SCAPE_HOST_DEVICE explicit decay(float beta) noexcept {
+  SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE explicit decay(float beta) noexcept {
     for (int i = 0; i < 256; ++i) {
       ones_[i] = static_cast<float>(detail::one_minus_power(beta, i));
       hundreds_[i] = static_cast<float>(detail::one_minus_power(beta, 256 * std::int64_t{i}));

@@ -149,7 +149,7 @@ class embedded_optimizer {
     auto const w = state().tables.weights(step.op, ctx, weights);
     auto const g = state().tables.gradient(step.op, ctx, gradient);
     step.begin(w, g);
-    step.template deliver<true>(w);
+    step.deliver(w);
     add_now(state(), ctx, step.check(g, may_send));
   }
   void reduce(context_type const& ctx) { on("sparse_optimizer::reduce", ctx).exchange(); }
@@ -165,7 +165,7 @@ class embedded_optimizer {
     auto const step = on("sparse_optimizer::deliver", ctx);
     auto const w = state().tables.weights(step.op, ctx, weights);
     step.finish_pieces(w);
-    return step.template deliver<true>(w);
+    return step.deliver(w);
   }
   //! Whether deliver() still has to send a flush bucket by bucket, which makes that call
   //! collective.

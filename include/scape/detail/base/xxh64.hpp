@@ -20,7 +20,7 @@ static_assert(std::endian::native == std::endian::little, "the input is read as 
 //! Hashes bytes that come piece by piece; where the pieces end makes no difference.
 class xxh64 {
  public:
-  void add(std::span<std::byte const> bytes) noexcept {
+  SCAPE_NOINLINE void add(std::span<std::byte const> bytes) noexcept {
     auto const held = static_cast<std::size_t>(length_ % stripe);
     length_ += bytes.size();
     if (held > 0) {

@@ -86,8 +86,9 @@ class transfer {
   //! error_feedback, a residual_pointer or a residual_preview. The message for this rank's own
   //! shard stays local.
   template <class Source>
-  void start_exchange(context_type const& ctx, transfer_buffers const& buffers,
-                      Source const& source, exchange_overlap<context_type> overlap = {}) {
+  SCAPE_NOINLINE void start_exchange(context_type const& ctx, transfer_buffers const& buffers,
+                                     Source const& source,
+                                     exchange_overlap<context_type> overlap = {}) {
     received_ = {buffers.own.data(), buffers.received.data(), who_.rank, who_.size, sizes_.own};
     for (int c = 0; c < overlap.rounds; ++c) {
       bool const last = c + 1 == overlap.rounds;
@@ -158,14 +159,14 @@ class transfer {
 
   //! These two functions return the per-rank byte counts of the all-to-all and of the all-gather.
   //! They share a thread-local buffer, so a result is valid only until the next call of either.
-  [[nodiscard]] byte_counts& exchange_counts() const {
+  [[nodiscard]] SCAPE_NOINLINE byte_counts& exchange_counts() const {
     auto& counts = byte_counts::zeroed(who_.size);
     count_bytes(counts.send);
     std::ranges::fill(counts.recv, sizes_.own);
     counts.send[at(who_.rank)] = counts.recv[at(who_.rank)] = 0;
     return counts;
   }
-  [[nodiscard]] std::span<std::int64_t const> gather_counts() const {
+  [[nodiscard]] SCAPE_NOINLINE std::span<std::int64_t const> gather_counts() const {
     auto& counts = byte_counts::zeroed(who_.size).recv;
     std::ranges::fill(counts, sizes_.stride);
     if (sizes_.stride == 0) count_bytes(counts);
@@ -173,7 +174,7 @@ class transfer {
   }
 
   //! Where this rank's message has to be in `blocks` before start_gather().
-  [[nodiscard]] std::span<std::byte> own_block(std::span<std::byte> blocks) const {
+  [[nodiscard]] SCAPE_NOINLINE std::span<std::byte> own_block(std::span<std::byte> blocks) const {
     auto const counts = gather_counts();
     return blocks.subspan(at(block_begin(counts, who_.rank)), at(counts[at(who_.rank)]));
   }

@@ -24,7 +24,7 @@ namespace scape::detail {
 struct byte_counts {
   std::vector<std::int64_t> send, recv;
 
-  [[nodiscard]] static byte_counts& zeroed(int ranks) {
+  [[nodiscard]] SCAPE_NOINLINE static byte_counts& zeroed(int ranks) {
     thread_local byte_counts counts;
     counts.send.assign(at(ranks), 0);
     counts.recv.assign(at(ranks), 0);
@@ -42,8 +42,8 @@ struct transfer_sizes {
   std::int64_t stride = 0;
 
   //! `pads` allows the all-gather's blocks to be padded to one size; see runtime::pads_all_gather.
-  transfer_sizes(masked_shards const& shards, wire format, std::int64_t trailer, int rank,
-                 bool pads)
+  SCAPE_NOINLINE transfer_sizes(masked_shards const& shards, wire format, std::int64_t trailer,
+                                int rank, bool pads)
       : ranks(shards.size()) {
     for (int s = 0; s < ranks; ++s) {
       auto const bytes = message_shape(format, shards.length(s), shards.count(s)).bytes() + trailer;

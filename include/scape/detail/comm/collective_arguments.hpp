@@ -35,8 +35,10 @@ inline void copy_bytes(std::byte* to, std::byte const* from, std::int64_t bytes)
 }
 
 //! Checks a buffer with one block per rank.
-inline void expect_blocks(caller who, std::string_view name, std::span<std::byte const> buffer,
-                          std::string_view counts_name, std::span<std::int64_t const> counts) {
+SCAPE_NOINLINE inline void expect_blocks(caller who, std::string_view name,
+                                         std::span<std::byte const> buffer,
+                                         std::string_view counts_name,
+                                         std::span<std::int64_t const> counts) {
   auto const named = [&](int r) { return concat({counts_name, "[", r, "]"}); };
   if (std::ssize(counts) != who.size) {
     expect_equal(who, concat({"the length of ", counts_name}), std::ssize(counts), who.size,
@@ -58,7 +60,8 @@ inline void expect_blocks(caller who, std::string_view name, std::span<std::byte
 }
 
 //! Where block r begins.
-inline std::int64_t block_begin(std::span<std::int64_t const> counts, int r) noexcept {
+SCAPE_NOINLINE inline std::int64_t block_begin(std::span<std::int64_t const> counts,
+                                               int r) noexcept {
   std::int64_t begin = 0;
   for (auto const count : counts.first(static_cast<std::size_t>(r))) begin += count;
   return begin;

@@ -59,13 +59,17 @@ class sealed_collective {
   //! The checksums of outgoing messages will be computed on ctx.stream.
   sealed_collective(caller who, context_type const& ctx, C& comm, seal_alarm const& alarm = {})
       : who_(who), ctx_(ctx), comm_(&comm), rank_(comm.rank()), key_{.alarm = alarm} {}
+  SCAPE_NOINLINE sealed_collective(sealed_collective&&) = default;
+  SCAPE_NOINLINE sealed_collective& operator=(sealed_collective&&) = default;
+  SCAPE_NOINLINE ~sealed_collective() = default;
 
   //! Starts an in-place all-gather, on the side stream `beside` unless that is null. If the blocks
   //! have no room for checksums, pass `apart` with one seal per rank; a second all-gather then
   //! sends the checksums.
   template <class Beside = std::nullptr_t>
-  sealed_collective& all_gather(std::span<std::byte> all, counts bytes, Beside beside = nullptr,
-                                std::span<seal> apart = {}) {
+  SCAPE_NOINLINE sealed_collective& all_gather(std::span<std::byte> all, counts bytes,
+                                               Beside beside = nullptr,
+                                               std::span<seal> apart = {}) {
     auto const own = all.subspan(at(block_begin(bytes, rank_)), at(bytes[at(rank_)]));
     apart_ = apart;
     prepare(all, bytes, [&](auto const& add) {
@@ -83,8 +87,9 @@ class sealed_collective {
   }
   //! Starts an all-to-all-v. The counts for this rank itself must be 0.
   template <class Beside = std::nullptr_t>
-  sealed_collective& exchange(std::span<std::byte> send, counts sent, std::span<std::byte> recv,
-                              counts received, Beside beside = nullptr) {
+  SCAPE_NOINLINE sealed_collective& exchange(std::span<std::byte> send, counts sent,
+                                             std::span<std::byte> recv, counts received,
+                                             Beside beside = nullptr) {
     prepare(recv, received, [&](auto const& add) {
       for (auto rest = send; auto const count : sent) {
         if (count > 0) add(message_of(rest.first(at(count)), rank_));
@@ -140,7 +145,7 @@ class sealed_collective {
       key_ = write_seals(who_, ctx_, comm_->failure_flag(), key_.alarm, outgoing);
     }
   }
-  void started(typename C::handle_type&& handle) {
+  SCAPE_NOINLINE void started(typename C::handle_type&& handle) {
     handle_ = std::move(handle);
     if constexpr (seals_messages<C>) count_sealed(ctx_, key_);
   }

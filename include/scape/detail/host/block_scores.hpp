@@ -16,6 +16,14 @@
 
 namespace scape::detail {
 
+//! Writes the terms of the `count` < 64 elements from `first` on, and pads them with zeros.
+template <class F>
+SCAPE_COLD void score_partial_row(F const& statistic, std::int64_t first, std::int64_t count,
+                                  float weight, float* terms) {
+  for (int l = 0; l < mask_word_bits; ++l)
+    terms[l] = l < count ? block_term(statistic(first + l), weight) : 0;
+}
+
 template <class F>
 void score_block_run(F const& statistic, index_range run, int block_length, float* scores) {
   auto const weight = 1.0F / static_cast<float>(block_length);
@@ -23,14 +31,13 @@ void score_block_run(F const& statistic, index_range run, int block_length, floa
     alignas(64) float terms[mask_word_bits], sums[window_length / octet];
     auto const n = std::min(window_length, run.end - first);
     for (std::int64_t row = 0; row < n; row += mask_word_bits) {
-      auto const term = [&](int l) { return block_term(statistic(first + row + l), weight); };
       topk::prefetch_inputs(statistic, first + row, run.end);
       if (row + mask_word_bits <= n) {
         auto const& word = topk::for_word(statistic, first + row);
         for (int l = 0; l < mask_word_bits; ++l)
           terms[l] = block_term(word(first + row + l), weight);
       } else {
-        for (int l = 0; l < mask_word_bits; ++l) terms[l] = row + l < n ? term(l) : 0;
+        score_partial_row(statistic, first + row, n - row, weight, terms);
       }
       simd::sum_octets(terms, sums + row / octet);
     }

@@ -305,16 +305,21 @@ struct serial_team {
   [[nodiscard]] SCAPE_HOST_DEVICE double sum(std::int64_t n, F const& f) const {
     double lanes[sum_lanes] = {};
     for (std::int64_t j = 0; j < n; ++j) lanes[j % sum_lanes] += f(j);
-    for (int half = sum_lanes / 2; half > 0; half /= 2) {
-      for (int l = 0; l < half; ++l) lanes[l] += lanes[l + half];
-    }
-    return lanes[0];
+    return total_of(lanes);
   }
   template <class F>
   [[nodiscard]] SCAPE_HOST_DEVICE double largest(std::int64_t n, F const& f) const {
     double most = 0;
     for (std::int64_t j = 0; j < n; ++j) most = larger(most, f(j));
     return most;
+  }
+
+ private:
+  SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE static double total_of(double* lanes) noexcept {
+    for (int half = sum_lanes / 2; half > 0; half /= 2) {
+      for (int l = 0; l < half; ++l) lanes[l] += lanes[l + half];
+    }
+    return lanes[0];
   }
 };
 

@@ -213,11 +213,23 @@ SCAPE_ALWAYS_INLINE __m128i quantize_eight(__m256i bits, __m256i offset, __m256i
   return _mm_packs_epi32(_mm256_castsi256_si128(code), _mm256_extracti128_si256(code, 1));
 }
 
+//! These two handle a window with an Inf or a NaN, which is rare.
+template <class Code>
+SCAPE_COLD std::uint32_t quantize_nonfinite(float const* values, std::int64_t count,
+                                            std::uint8_t* codes, float* sent) noexcept {
+  return portable::quantize<Code>(values, count, codes, sent);
+}
+template <class Code>
+SCAPE_COLD void dequantize_nonfinite(std::uint8_t const* codes, std::int64_t n, std::uint32_t scale,
+                                     float* values) noexcept {
+  portable::dequantize<Code>(codes, n, scale, values);
+}
+
 template <class Code>
 std::uint32_t quantize(float const* values, std::int64_t count, std::uint8_t* codes,
                        float* sent) noexcept {
   auto const scale = portable::scale_of<Code>(values, count, largest_magnitude(values, count));
-  if (scale == Code::nonfinite_scale) return portable::quantize<Code>(values, count, codes, sent);
+  if (scale == Code::nonfinite_scale) return quantize_nonfinite<Code>(values, count, codes, sent);
   auto const offset = broadcast(Code::offset(scale)), zero = broadcast(Code::zero(scale));
   for (std::int64_t i = 0; i < count; i += vector_lanes) {
     auto const low = quantize_eight<Code>(load_bits(values, i, count), offset, zero, sent + i);
@@ -256,7 +268,7 @@ SCAPE_ALWAYS_INLINE void dequantize_eight(std::uint8_t const* codes, __m256i zer
 template <class Code>
 void dequantize(std::uint8_t const* codes, std::int64_t n, std::uint32_t scale,
                 float* values) noexcept {
-  if (scale == Code::nonfinite_scale) return portable::dequantize<Code>(codes, n, scale, values);
+  if (scale == Code::nonfinite_scale) return dequantize_nonfinite<Code>(codes, n, scale, values);
   auto const zero = broadcast(Code::zero(scale));
   for (std::int64_t i = 0; i < n; i += vector_lanes, codes += vector_lanes / 8 * Code::bits) {
     dequantize_eight<Code>(codes, zero, values + i);

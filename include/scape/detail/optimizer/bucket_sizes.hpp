@@ -126,7 +126,8 @@ struct bucket_sizes {
   //! Returns the scratch bytes for decoding a mask, which hold a copy of all ranks' encoded masks.
   //! Loaded masks and the mask of a flush may be denser, but are never sent and need no room. A
   //! short warm-up decodes its masks in its own memory.
-  static std::size_t decoding_bytes(optimizer_shape const& shape, step_config const& config) {
+  SCAPE_COLD static std::size_t decoding_bytes(optimizer_shape const& shape,
+                                               step_config const& config) {
     auto const& all = shape.sharded();
     auto const plain = lagged_mask_allgather<C>::scratch_bytes(all);
     if (!config.sizes_follow_density()) return plain;

@@ -257,7 +257,10 @@ struct optimizer_state : optimizer_shape {
   }
   //! Adopts step_arguments::shares, which must be valid. A step in flight keeps the old ones.
   void set_shares(caller op, context_type const& ctx, std::span<double const> wanted) {
-    if (std::ranges::equal(wanted, shares)) return;
+    if (!std::ranges::equal(wanted, shares)) change_shares(op, ctx, wanted);
+  }
+  SCAPE_COLD void change_shares(caller op, context_type const& ctx,
+                                std::span<double const> wanted) {
     if (damping) damping->set_shares(op, ctx, wanted);
     if (damping && binding.audits)
       runtime::run(op, ctx, set_shares_hash{&arrays.state->drift, damping->substitutes_hash()});

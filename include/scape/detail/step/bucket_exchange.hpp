@@ -168,7 +168,8 @@ struct bucket_exchange {
     s.intake->unsummed = number;
   }
 
-  void prepare(std::size_t number, std::span<std::byte> incoming, bool with_inbox) const {
+  SCAPE_NOINLINE void prepare(std::size_t number, std::span<std::byte> incoming,
+                              bool with_inbox) const {
     auto const& own = s.intake->memory[number];
     arena memory(incoming, op);
     auto const buffers = [&](transfer_sizes const& sizes) -> transfer_buffers {
@@ -216,14 +217,14 @@ struct bucket_exchange {
     s.intake->residual.retire(op, ctx, number);
     change_ages(op, ctx, s, s.buckets[number], 1, nullptr);
   }
-  void send_alone(std::size_t number, bool beside) const {
+  SCAPE_NOINLINE void send_alone(std::size_t number, bool beside) const {
     pack(number, [&](bucket<C>& b, residual_pointer residual) {
       b.exchange().start_exchange(b.beside_messages(ctx), b.flight.buffers, residual,
                                   {.beside = &s.comm_stream, .all_beside = beside});
       s.running.bytes.values += b.exchange().sizes().received();
     });
   }
-  void send_in_group(std::size_t number, bool beside) const {
+  SCAPE_NOINLINE void send_in_group(std::size_t number, bool beside) const {
     auto& group = s.intake->group;
     pack(number, [&](bucket<C>& b, residual_pointer residual) {
       transfer_buffers const part{b.flight.buffers.own,

@@ -19,7 +19,6 @@
 #include <cstddef>
 #include <cstdint>
 #include <span>
-#include <string>
 #include <utility>
 
 #include <scape/detail/base/phase.hpp>
@@ -40,8 +39,7 @@ struct tensor_gradient {
 
 inline parameter_span const& expect_tensor(caller op, layout const& model, std::int64_t tensor) {
   expect(tensor >= 0 && tensor < std::ssize(model.spans()), op, [&] {
-    return "tensor " + std::to_string(tensor) + " is not one of the layout's " +
-           std::to_string(model.spans().size());
+    return concat({"tensor ", tensor, " is not one of the layout's ", model.spans().size()});
   });
   return model.spans()[at(tensor)];
 }
@@ -152,15 +150,17 @@ class by_tensor {
   void expect_gradient(std::int64_t tensor, std::int64_t length) const {
     auto const& span = expect_tensor(op_, model(), tensor);
     expect(length == span.length || length == 0, op_, [&] {
-      return "the gradient of '" + span.name + "' has " + std::to_string(length) +
-             " elements, expected " + std::to_string(span.length) + " or none";
+      return concat({"the gradient of '", span.name, "' has ", length, " elements, expected ",
+                     span.length, " or none"});
     });
     expect(!s_.within_step() || in_.added[at(tensor)] != in_.complete, op_, [&] {
-      return "tensor '" + span.name + "' has had its last gradient in this step, and may be sent " +
-             "already; pass last = false for earlier ones, and finish every step";
+      return concat({"tensor '", span.name,
+                     "' has had its last gradient in this step, and may be sent "
+                     "already; pass last = false for earlier ones, and finish every step"});
     });
-    expect(std::exchange(in_.listed_in[at(tensor)], in_.lists) != in_.lists, op_,
-           [&] { return "tensor '" + span.name + "' is listed twice; add one gradient per call"; });
+    expect(std::exchange(in_.listed_in[at(tensor)], in_.lists) != in_.lists, op_, [&] {
+      return concat({"tensor '", span.name, "' is listed twice; add one gradient per call"});
+    });
   }
   void expect_open() const {
     if (!s_.order.is_at(step_phase::accumulate)) return s_.expect_ready(op_, ctx_);

@@ -69,7 +69,7 @@ struct optimizer_step {
   step_report const& run(Weights const& weights, Gradient const& gradient) const {
     if (s.intake) return run_with_buckets(weights, gradient);
     begin(weights, gradient);
-    deliver<false>(weights);
+    deliver(weights);
     auto step = *this;  // the node's mean takes some of its scratch memory
     auto const mean = step.mean_in_node(gradient);
     auto const nonfinite = step.check(mean, Topology::is_flat);
@@ -217,7 +217,7 @@ struct optimizer_step {
   [[nodiscard]] auto hand_over(Weights const& weights) const {
     tensors().complete_all();
     s.order.guarded([&] { check_weights(weights); });
-    deliver<true>(weights);
+    deliver(weights);
     s.intake->marked = s.options().overlap_forward;
     mark_weights();
     tensors().finish();
@@ -239,8 +239,8 @@ struct optimizer_step {
     });
   }
   //! Applies the pending weight update of a delayed step or of a loaded checkpoint, and returns
-  //! whether there was one. The code for buckets is compiled only if `Buckets` is true.
-  template <bool Buckets, class Weights>
+  //! whether there was one.
+  template <class Weights>
   bool deliver(Weights const& weights) const {
     if (!s.in_flight() && s.loaded.flight.kind == stored_flight::none) return false;
     s.await_delayed(ctx);
@@ -250,9 +250,7 @@ struct optimizer_step {
         apply_loaded_changes(op, ctx, s, weights.data(), runs_of(weights));
         return topology.all_gather(op, ctx, weights.data());
       }
-      if constexpr (Buckets) {
-        if (s.intake) buckets(ctx).keep_sums_if_skipped();
-      }
+      if (s.intake) buckets(ctx).keep_sums_if_skipped();
       s.report = s.delay->report;
       s.end_flight();
       report_outcome(op, ctx, s, s.slots.calls());
@@ -267,11 +265,11 @@ struct optimizer_step {
     return true;
   }
   //! Applies a delayed step's pending weight update when the trainer asks for it between steps.
-  template <bool Buckets = true, class Weights>
+  template <class Weights>
   step_report const& deliver_now(Weights const& weights) const {
     expect_equal(op, "the length of weights", std::ssize(weights), s.model().size());
     s.expect_ready(op, ctx);
-    if (deliver<Buckets>(weights) && s.intake) mark_weights();
+    if (deliver(weights) && s.intake) mark_weights();
     return s.report;
   }
 
@@ -388,7 +386,7 @@ struct optimizer_step {
     s.order.guarded([&] { s.delay->background.start(op, ctx, locks, job); });
     if (!s.delay->has_copies) s.await_delayed(ctx);
     if constexpr (Rest::has_buckets) finish_pieces(weights);
-    return waits ? deliver_now<Rest::has_buckets>(weights) : s.report;
+    return waits ? deliver_now(weights) : s.report;
   }
 
   //! Calls send_mask(context) to select and send the next mask, and then ends and reports the step.

@@ -123,7 +123,7 @@ struct weight_update {
     rebuild(b, b.exchange().own_block(b.flight.buffers.gathered).data());
   }
   //! Runs the update rule on this rank's shard, and encodes the weight update into `message`.
-  void rebuild(bucket<C>& b, std::byte* message) const {
+  SCAPE_NOINLINE void rebuild(bucket<C>& b, std::byte* message) const {
     b.flight.own_changes = message;
     timed const rebuilding("scape::rebuild", s.running.milliseconds.rebuild);
     if (s.damping && &b == s.buckets.data()) {

@@ -96,15 +96,15 @@ struct basis_job {
     return team.sum(m.message_bytes(), differs) > 0;
   }
   template <class Team>
-  SCAPE_HOST_DEVICE static void copy(Team const& team, damped_matrix const& m, basis_message from,
-                                     basis_message to) {
+  SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE static void copy(Team const& team, damped_matrix const& m,
+                                                         basis_message from, basis_message to) {
     team.each(m.directions, [&](std::int64_t k) { to.shares[k] = from.shares[k]; });
     team.each(m.directions * m.columns, [&](std::int64_t i) { to.codes[i] = from.codes[i]; });
   }
 
   template <class Team>
-  SCAPE_HOST_DEVICE void decode(Team const& team, damped_matrix const& m,
-                                basis_message from) const {
+  SCAPE_HOST_COLD SCAPE_HOST_DEVICE void decode(Team const& team, damped_matrix const& m,
+                                                basis_message from) const {
     if (m.directions == 0) return;
     for (std::int64_t k = 0; k < m.directions; ++k) {
       auto const* const codes = from.codes + k * m.columns;
@@ -147,7 +147,7 @@ struct basis_job {
   //! Estimates a new basis by one step of subspace iteration on the mean of the last estimate and
   //! the sketch. Both are normalized to a trace of 1, so a gradient spike gets no extra weight.
   template <class Team>
-  SCAPE_HOST_DEVICE void refresh(Team const& team, damped_matrix const& m) const {
+  SCAPE_HOST_COLD SCAPE_HOST_DEVICE void refresh(Team const& team, damped_matrix const& m) const {
     basis_message const last(current, m), made(next, m);
     auto* const sketch = sketches + m.sketch;
     auto const n = m.columns;
@@ -177,7 +177,8 @@ struct basis_job {
 
   //! Only a witness of masked gradients outlives a refresh.
   template <class Team>
-  SCAPE_HOST_DEVICE void clear_sketch(Team const& team, damped_matrix const& m) const {
+  SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE void clear_sketch(Team const& team,
+                                                          damped_matrix const& m) const {
     for (std::int64_t k = 0; k <= m.directions; ++k)
       team.each(m.columns, [&](std::int64_t j) { sketches[m.sketch + k * m.columns + j] = 0; });
     team.each(1, [&](std::int64_t) {

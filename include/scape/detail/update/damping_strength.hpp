@@ -35,7 +35,7 @@ class damping_strength {
   //! Writes the bound of each direction's boosted update into the basis, whose directions must be
   //! decoded. `scales` is scratch memory, with two floats at each multiple of direction_group.
   template <class Team>
-  SCAPE_HOST_DEVICE void write_bounds(Team const& team, float* scales) const {
+  SCAPE_HOST_COLD SCAPE_HOST_DEVICE void write_bounds(Team const& team, float* scales) const {
     auto const plain = [&](std::int64_t j) -> float& { return scales[j * direction_group]; };
     auto const damped = [&](std::int64_t j) -> float& { return scales[j * direction_group + 1]; };
     // A column's gradient has the mean energy, and its part of each sharp direction's excess.
@@ -67,7 +67,7 @@ class damping_strength {
   }
 
   //! Returns the boost from which on every direction of a weight update is at its bound.
-  [[nodiscard]] SCAPE_HOST_DEVICE double useful_boost() const noexcept {
+  [[nodiscard]] SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE double useful_boost() const noexcept {
     double most = 1;
     for (std::int64_t k = 0; k < m_.directions; ++k)
       most = larger(most, double{bound(k)} / unboosted(k));
@@ -76,7 +76,7 @@ class damping_strength {
 
   //! Writes the shrink factors for gradients and weight updates into the basis.
   template <class Team>
-  SCAPE_HOST_DEVICE void write_shrinks(Team const& team, float boost) const {
+  SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE void write_shrinks(Team const& team, float boost) const {
     auto* const shrinks = basis_ + m_.shape().shrinks();
     team.each(m_.directions, [&](std::int64_t k) {
       auto const boosted = exact_product(boost, static_cast<float>(unboosted(k)));
@@ -99,13 +99,15 @@ class damping_strength {
   //! pace, because most of what it learns lies in its damped directions.
   static constexpr double bearable_pace = 0.5;
 
-  [[nodiscard]] SCAPE_HOST_DEVICE double of_gradient(std::int64_t k) const noexcept {
+  [[nodiscard]] SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE double of_gradient(
+      std::int64_t k) const noexcept {
     auto const share = static_cast<double>(message_.share(k));
     auto const ratio = share > mean_share_ ? std::sqrt(mean_share_ / share) : 1;
     return m_.boost.fade.faded(larger(ratio, least_kept));
   }
   //! Returns the fraction of direction k that a weight update keeps at a boost of 1.
-  [[nodiscard]] SCAPE_HOST_DEVICE double unboosted(std::int64_t k) const noexcept {
+  [[nodiscard]] SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE double unboosted(
+      std::int64_t k) const noexcept {
     auto const kept = of_gradient(k);
     return is_thin() ? kept : std::sqrt(kept * std::sqrt(kept));
   }

@@ -49,7 +49,8 @@ struct drift_state {
   [[nodiscard]] SCAPE_HOST_DEVICE bool is_on() const noexcept { return notices != nullptr; }
 
   //! Computes the fingerprint for step number `step`. A delayed step passes its copy of the groups.
-  SCAPE_HOST_DEVICE void take_fingerprint(std::int64_t step, group_arguments* copy = nullptr) {
+  SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE void take_fingerprint(std::int64_t step,
+                                                              group_arguments* copy = nullptr) {
     if (!is_on()) return;
     groups = copy != nullptr ? copy : trainer_groups;
     std::uint64_t rates = 0;

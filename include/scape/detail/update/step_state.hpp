@@ -140,7 +140,7 @@ struct add_terms {
       if (!checked->broken) drift.compare(theirs, r, drift.local_rank, /*leading=*/r == 0);
     }
   }
-  SCAPE_HOST_DEVICE void add_checks(double const* next) const {
+  SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE void add_checks(double const* next) const {
     if (checked->drift.is_on()) return compare_records(next);
     double nonfinite = 0, least = 0, most = 0;
     for (int r = 0; r < ranks; ++r, next += stride) {

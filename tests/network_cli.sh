@@ -31,7 +31,8 @@ holds "$(column wire_bytes default/network.csv) > 1500"
 holds "$(column wire_bytes default/network.csv) < 4000"
 
 measure compute --compute 5
-holds "$(column compute_ms default/network.csv) == 0 && $(column compute_ms compute/network.csv) == 5"
+holds "$(column compute_ms default/network.csv) == 0"
+holds "$(column compute_ms compute/network.csv) == 5"
 holds "$(column step_ms compute/network.csv) > 5"
 
 measure modes --buckets 0 4 --max-norm 1 --delay 0 1

@@ -14,7 +14,7 @@ foreach(name IN LISTS blocks)
 endforeach()
 add_library(docs_blocks OBJECT docs/blocks.cpp)
 target_link_libraries(docs_blocks PRIVATE
-  scape_development scape::core $<TARGET_NAME_IF_EXISTS:scape::mpi> $<TARGET_NAME_IF_EXISTS:scape::gloo>)
+  scape_development $<TARGET_NAME_IF_EXISTS:scape::mpi> $<TARGET_NAME_IF_EXISTS:scape::gloo>)
 target_include_directories(docs_blocks PRIVATE ${CMAKE_CURRENT_BINARY_DIR})
 # Nothing calls the blocks, so with -fwhole-program GCC checks them and generates no code.
 target_compile_options(docs_blocks PRIVATE $<$<CXX_COMPILER_ID:GNU>:-fwhole-program>)
@@ -51,7 +51,6 @@ endif()
 
 include(merged_programs.cmake)
 add_subdirectory(c)
-add_subdirectory(compat)
 add_subdirectory(examples)
 add_test(NAME docs COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/docs.sh ${PROJECT_SOURCE_DIR})
 set_tests_properties(docs PROPERTIES LABELS headers)

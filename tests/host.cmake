@@ -1,34 +1,26 @@
 # SPDX-License-Identifier: Apache-2.0
-# The unit tests of the host backend: one program per mode, and one ctest entry per file.
+# The unit tests of the host backend: one program, and one ctest entry per file.
 
-# What a test links, by its mode. The build folder has the documentation's blocks.
+# What a test links. The build folder has the documentation's blocks.
 add_library(scape_host_test INTERFACE)
 target_link_libraries(scape_host_test INTERFACE scape_development scape_test_flags)
 target_include_directories(scape_host_test INTERFACE
   ${CMAKE_CURRENT_SOURCE_DIR} ${CMAKE_CURRENT_BINARY_DIR})
-add_library(scape_core_test INTERFACE)
-target_link_libraries(scape_core_test INTERFACE scape_host_test scape::core)
-add_library(scape_compat_test INTERFACE)
-target_link_libraries(scape_compat_test INTERFACE scape_host_test)
-target_compile_definitions(scape_compat_test INTERFACE SCAPE_NO_DEPRECATION_WARNINGS)
 
 # What CI runs under a sanitizer: the tests of what reads and writes buffers, or of what uses threads.
 if(SCAPE_SANITIZE STREQUAL thread)
   set(subset tsan)
   set(sanitized sparse_collectives threads checkpoint lagged_mask_allgather sparse_optimizer
       bounded_staleness two_levels buckets delay regroup damping boost checkpoint_sites micro_batches
-      compat_communicators compat_collectives)
+      typed_operations)
 elseif(SCAPE_SANITIZE)
   set(subset asan)
   set(sanitized sparse_collectives collective_errors moment_rebuild released_checkpoints
-      compat_communicators compat_collectives compat_views thread_limits checkpoint
+      typed_operations mask_views thread_limits checkpoint
       checkpoint_directory checkpoint_faults float16 lagged_mask_allgather layout mask_code
       own_communicator packed_bitmask partitioned_topk_mask sparse_optimizer bounded_staleness
       threads two_levels wire workspace xxh64 buckets checkpoint_geometry resharding delay regroup damping boost
       checkpoint_sites micro_batches)
-endif()
-if(NOT SCAPE_TEST_ALL)
-  list(FILTER sanitized EXCLUDE REGEX ^compat_)
 endif()
 list(TRANSFORM sanitized PREPEND test_)
 
@@ -41,19 +33,16 @@ if(NOT (SCAPE_TEST_ALL AND TARGET scape_eigen))
   set(skipped test_rotated_adam)
 endif()
 
-macro(scape_add_host_tests mode)
-  scape_add_test_folder(tests_${mode} "${ARGN}" ONLY ${sanitized} ALONE ${alone} SKIP ${skipped}
-                        LIBRARIES scape_doctest_main scape_${mode}_test)
-  foreach(name IN LISTS names)
-    scape_register_test(${name} unit 300 ${${name}_command})
-    set_tests_properties(${name} PROPERTIES FAIL_REGULAR_EXPRESSION "test cases: +0 ")
-    if(name IN_LIST sanitized)
-      scape_add_to_subset(${subset} ${name} ${${name}_program})
-    endif()
-  endforeach()
-endmacro()
-scape_add_host_tests(core primitives optim checkpoint comm)
-scape_add_host_tests(compat compat compat/restored)
+scape_add_test_folder(tests_core "primitives;optim;checkpoint;comm"
+                      ONLY ${sanitized} ALONE ${alone} SKIP ${skipped}
+                      LIBRARIES scape_doctest_main scape_host_test)
+foreach(name IN LISTS names)
+  scape_register_test(${name} unit 300 ${${name}_command})
+  set_tests_properties(${name} PROPERTIES FAIL_REGULAR_EXPRESSION "test cases: +0 ")
+  if(name IN_LIST sanitized)
+    scape_add_to_subset(${subset} ${name} ${${name}_program})
+  endif()
+endforeach()
 
 add_test(NAME fixtures COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/checkpoint/fixtures.sh)
 set_tests_properties(fixtures PROPERTIES LABELS unit)
@@ -63,15 +52,6 @@ if(TARGET test_rotated_adam)
   target_link_libraries(test_rotated_adam PRIVATE scape_eigen)
   # Compiles faster. The examples' tests run the vectorized code.
   target_compile_definitions(test_rotated_adam PRIVATE EIGEN_DONT_VECTORIZE)
-endif()
-
-# The core mode's half of test_both_modes.cpp.
-if(TARGET test_both_modes)
-  add_library(both_modes_core OBJECT compat/both_modes_core.cpp)
-  target_link_libraries(both_modes_core PRIVATE scape_core_test doctest::doctest)
-  foreach(program test_both_modes ${test_both_modes_program})
-    target_sources(${program} PRIVATE $<TARGET_OBJECTS:both_modes_core>)
-  endforeach()
 endif()
 
 if(TEST test_regroup)
@@ -95,7 +75,7 @@ if(SCAPE_MPI)  # the mpich preset builds for the oldest machine, for which top-k
   scape_add_to_subset(mpich test_partitioned_topk_mask ${test_partitioned_topk_mask_program})
 endif()
 
-# Once more in the default mode, optimized and with unsafe math. The other tests look for NaN
+# Once more, optimized and with unsafe math. The other tests look for NaN
 # themselves, which these flags forbid.
 function(scape_add_fast_math_test source)
   cmake_path(GET source STEM name)

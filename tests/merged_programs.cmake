@@ -2,7 +2,7 @@
 # Small programs spend most of their compile time on templates that the unit tests instantiate too.
 # A build that serves only the tests therefore compiles them inside a unity program, and runs each
 # as a test case. With SCAPE_TEST_ALL, they are also built and run alone.
-if(TARGET tests_core AND TARGET tests_compat AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-Og")
+if(TARGET tests_core AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-Og")
   set(merge_programs ON)
 endif()
 

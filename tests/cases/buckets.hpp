@@ -117,6 +117,32 @@ TEST_CASE_TEMPLATE("buckets that share all-to-alls keep their bits", Backend, CO
   });
 }
 
+TEST_CASE_TEMPLATE("step() with buckets equals add_gradient() and finish_step()", Backend,
+                   COMMUNICATORS) {
+  if (!Backend::has_ranks(2)) return;
+  auto const l = model_layout(2);
+  auto const check = [&](sparse_optimizer_options const& o) {
+    Backend::ranks(2, [&](auto& comm) {
+      auto const trained = [&](bool by_tensor) {
+        rig<Backend> r(comm, l, o);
+        for (int t = 0; t < 5; ++t) {
+          auto gradient = normal_gradient(9, comm.rank(), t, l.size());
+          if (t == 2 && comm.rank() == 0) gradient[5] = not_a_number;
+          step_arguments const arguments{.lr = 0.05F, .gradient_divisor = 2, .flush = t == 4};
+          by_tensor ? take_step(r, gradient, backwards(l), arguments) : r.step(gradient, arguments);
+        }
+        auto const state = r.state();
+        CHECK(state.skipped == 1);
+        return std::pair(state, r.saved());
+      };
+      auto const got = trained(/*by_tensor=*/false), want = trained(/*by_tensor=*/true);
+      CHECK((got == want));
+    });
+  };
+  check({.ramp_steps = 2, .max_norm = 1, .buckets = 4, .residual_format = wire::bfloat16});
+  check({.ramp_steps = 2, .max_norm = 1, .buckets = 3, .delay = 1, .damping = 2});
+}
+
 TEST_CASE_TEMPLATE("a flush delivers the whole residual, and the next step is sparse again",
                    Backend, COMMUNICATORS) {
   if (!Backend::has_ranks(2)) return;

@@ -234,8 +234,6 @@ void check_resume(Ranks& ranks, sparse_optimizer_options const& o, layout const&
   straight.deliver();
   CHECK(straight.opt.report().skipped_steps == 1);
   auto const last = straight.saved();
-  auto const version = last[last.find("scapeopt") + detail::checkpoint_magic.size()];
-  CHECK(int{version} >= 18);  // earlier releases would misread the bases
   for (int t = 0; t < 4; ++t) {
     auto &from = t % 2 == 0 ? a : b, &to = t % 2 == 0 ? b : a;
     step(from);

@@ -33,6 +33,25 @@ step_report take_node_step(hierarchical_rig<Backend>& r, std::vector<float> cons
   return r.opt.report();
 }
 
+TEST_CASE_TEMPLATE("on nodes, step() with buckets equals add_gradient() and finish_step()", Backend,
+                   COMMUNICATORS) {
+  if (!Backend::has_ranks(4)) return;
+  auto const l = model_layout(4);
+  on_nodes<Backend>(2, 2, [&](auto& ranks) {
+    auto const trained = [&](bool by_tensor) {
+      hierarchical_rig<Backend> r(ranks, l, {.ramp_steps = 2, .max_norm = 1, .buckets = 3});
+      r.opt.set_arguments({.groups = std::span(rig_groups).first(1)});
+      for (int t = 0; t < 3; ++t) {
+        auto const gradient = rig_gradient(l, ranks.rank(), t);
+        by_tensor ? take_node_step(r, gradient, backwards(l)) : r.step(gradient);
+      }
+      return r.hash();
+    };
+    auto const got = trained(/*by_tensor=*/false);
+    CHECK(got == trained(/*by_tensor=*/true));
+  });
+}
+
 TEST_CASE_TEMPLATE("at density 1, nodes with buckets are dense AdamW and drop a step with a NaN",
                    Backend, COMMUNICATORS) {
   if (!Backend::has_ranks(4)) return;

@@ -30,6 +30,7 @@
 #include "support/backends.hpp"
 #include "support/bucket_rig.hpp"
 #include "support/hierarchical_rig.hpp"
+#include "support/oldest_format.hpp"
 #include "support/rank_data.hpp"
 #include "support/sweep.hpp"
 
@@ -179,7 +180,8 @@ class training {
     for (auto const tensor : weights_)
       for (auto const w : tensor) weights = scramble(weights, bits_of(w));
     std::uint64_t saved = 0;
-    for (auto const c : state.str()) saved = scramble(saved, static_cast<unsigned char>(c));
+    for (auto const c : in_oldest_format(state.str()))
+      saved = scramble(saved, static_cast<unsigned char>(c));
     hashes all;
     for (auto const one : gathered(opt->context(), ranks, std::array{weights, saved})) {
       all = {static_cast<std::uint32_t>(scramble(all.weights, one[0])),

@@ -22,6 +22,14 @@
 
 namespace scape::testing {
 
+//! Whether C compiles both reductions for this type and operator.
+template <class C, class T, class Op = std::plus<>>
+concept reduces = requires(C& comm, typename C::context_type const& ctx, std::span<T const> send,
+                           std::span<T> recv, std::span<std::int64_t const> counts, Op op) {
+  comm.all_reduce(ctx, send, recv, op);
+  comm.reduce_scatter(ctx, send, recv, counts, op);
+};
+
 //! Runs every collective on blocks of `counts`, out of place and in place. On the host the sums
 //! round, so their order shows. NCCL chooses its own order and gets small integers.
 template <class Backend, class T, class Comm, class Op>

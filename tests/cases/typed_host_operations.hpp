@@ -58,8 +58,8 @@ void check_mixed_operations(Comm& comm) {
 }
 
 TEST_CASE_TEMPLATE("typed operations equal a serial reference", Backend, ALL_COMMUNICATORS) {
-  static_assert(has_send_recv<typename Backend::communicator, float>);
-  static_assert(!has_all_reduce<typename Backend::communicator, float, float (*)(float, float)>);
+  static_assert(reduces<typename Backend::communicator, float>);
+  static_assert(!reduces<typename Backend::communicator, float, float (*)(float, float)>);
   for (int const ranks : {1, 2, 3, 4, 7, 8}) {
     Backend::ranks(ranks, [](auto& comm) {
       check_typed_arguments<Backend>(comm);

@@ -8,7 +8,7 @@ set_tests_properties(compile_fail PROPERTIES LABELS compile_fail TIMEOUT 120)
 if(SCAPE_TEST_ALL)
   add_test(NAME compile_fail.one_error
            COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/one_error.sh ${CMAKE_CURRENT_SOURCE_DIR}/one_error.cpp
-                   ${CMAKE_CXX_COMPILER} -std=c++20 -fsyntax-only -DSCAPE_NO_DEPRECATED
+                   ${CMAKE_CXX_COMPILER} -std=c++20 -fsyntax-only
                    -I${PROJECT_SOURCE_DIR}/include)
   set_tests_properties(compile_fail.one_error PROPERTIES LABELS compile_fail TIMEOUT 120)
 endif()

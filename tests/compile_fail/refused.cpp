@@ -71,6 +71,10 @@ struct scores_in_double : no_score {
   static double score(rule_scalars const&, float m, float e, float) { return m + e; }
 };
 
+struct observes : mine {
+  static void observe(rule_scalars const&, float, float&) {}
+};
+
 using self = scape::self_communicator;
 
 template <class Rule, class C = self, class Weight = float, class Gradient = float>
@@ -92,6 +96,7 @@ int main() {
 
   train<no_score>();                 // expect: R::score
   train<scores_in_double>();         // expect: R::score
+  train<observes>();                 // expect: R::observe
   train<mine, self, float, int>();   // expect: array of float
   train<mine, self, int>();          // expect: array of non-const float
   train<mine, self, float const>();  // expect: array of non-const float

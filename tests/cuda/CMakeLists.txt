@@ -3,7 +3,7 @@
 # a function that is not inline fails to link. Each comes first somewhere, so that it works alone.
 file(GLOB_RECURSE headers RELATIVE ${PROJECT_SOURCE_DIR}/include CONFIGURE_DEPENDS
      ${PROJECT_SOURCE_DIR}/include/scape/*.cuh)
-list(FILTER headers EXCLUDE REGEX "^scape/(detail|compat)/")
+list(FILTER headers EXCLUDE REGEX "^scape/detail/")
 list(PREPEND headers scape/context/cuda.hpp)
 if(TARGET scape::nccl)
   list(APPEND headers scape/comm/nccl.hpp scape/hierarchy/nccl.hpp scape/hierarchy/host_staged.hpp)
@@ -27,11 +27,6 @@ target_compile_options(scape_device_main PRIVATE -O0)
 function(scape_add_cuda_program program library source)
   add_executable(${program} ${source})
   target_link_libraries(${program} PRIVATE device_headers scape_device_main ${library})
-  if(program MATCHES "_compat")
-    target_compile_definitions(${program} PRIVATE SCAPE_NO_DEPRECATION_WARNINGS)
-  else()
-    target_link_libraries(${program} PRIVATE scape::core)
-  endif()
 endfunction()
 
 # One target per test_*.cu, named after its folder. The tests need a device, or an emulator of one

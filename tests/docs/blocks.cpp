@@ -37,18 +37,13 @@ struct network {
 void from_adamw(scape::thread_communicator& comm, network& net, std::int64_t steps) {
 #include "optimizer_1.inc"
 #include "optimizer_2.inc"
-#include "optimizer_4.inc"
+#include "optimizer_3.inc"
 }
 
 void in_buckets(scape::thread_communicator& comm, scape::layout const& layout, network& net,
                 std::vector<float>& weights, std::int64_t steps) {
   constexpr int micro_batches = 4;
 #include "overlap_1.inc"
-}
-
-void with_delay(scape::thread_communicator& comm, scape::layout const& layout,
-                std::vector<float>& weights, std::vector<float>& gradient, std::int64_t steps) {
-#include "delay_1.inc"
 }
 
 void damp_around(scape::host_context const& ctx, scape::thread_communicator& comm,
@@ -69,10 +64,6 @@ void through_losses(std::unique_ptr<job> now, std::vector<float>& weights,
 #include "regroup_1.inc"
 }
 
-void choose_layout(scape::thread_communicator& comm, std::int64_t n) {
-#include "optimizer_3.inc"
-}
-
 using adamw = scape::sparse_optimizer<scape::adamw, scape::thread_communicator>;
 
 void keep_checkpoints(scape::host_context const& ctx, adamw& opt, std::vector<float>& weights,
@@ -82,7 +73,7 @@ void keep_checkpoints(scape::host_context const& ctx, adamw& opt, std::vector<fl
 
 void step_in_three_parts(scape::host_context const& ctx, adamw& opt, std::span<float> weights,
                          std::span<float> gradient, float lr, void add_over_model_group(double*)) {
-#include "hierarchical_3.inc"
+#include "sites_6.inc"
 }
 
 void across_sites(scape::owning_optimizer<scape::adamw, scape::thread_communicator>& opt,
@@ -109,6 +100,6 @@ void start_mpi(int argc, char** argv) {
 
 void train_on_nodes(std::int64_t n, std::vector<scape::parameter_span> const& spans,
                     std::int64_t steps, std::vector<float>& weights, std::vector<float>& gradient) {
-#include "hierarchical_1.inc"
+#include "sites_4.inc"
 }
 #endif

@@ -42,7 +42,7 @@ if(TARGET scape_gpt AND TARGET scape_doctest_main)
     cmake_path(GET source STEM name)
     add_executable(${name} ${source})
     target_link_libraries(${name} PRIVATE
-      scape_doctest_main scape_core_test sparse_training stage_optimizer)
+      scape_doctest_main scape_host_test sparse_training stage_optimizer)
     set_target_properties(${name} PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/tests)
     if(SCAPE_TEST_ALL)
       scape_register_test(${name} train_gpt 300 ${name})

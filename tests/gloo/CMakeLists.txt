@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 # Each test_*.cpp here is a target and a test gloo_*. Its ranks connect on loopback.
 add_library(scape_gloo_test INTERFACE)
-target_link_libraries(scape_gloo_test INTERFACE scape_core_test scape::gloo)
+target_link_libraries(scape_gloo_test INTERFACE scape_host_test scape::gloo)
 target_compile_definitions(scape_gloo_test INTERFACE SCAPE_TEST_GLOO)
 
 add_custom_target(gloo_tests)

@@ -1,48 +1,30 @@
 # SPDX-License-Identifier: Apache-2.0
-# The public headers compile without warnings in both modes: together, and with SCAPE_TEST_ALL each
+# The public headers compile without warnings: together, and with SCAPE_TEST_ALL each
 # alone. All these translation units make one program, so a function that is not inline fails to link.
 file(GLOB_RECURSE headers RELATIVE ${PROJECT_SOURCE_DIR}/include CONFIGURE_DEPENDS
      ${PROJECT_SOURCE_DIR}/include/scape/*.hpp)
-list(FILTER headers EXCLUDE REGEX "^scape/(compat/)?detail/")
+list(FILTER headers EXCLUDE REGEX "^scape/detail/")
 list(REMOVE_ITEM headers scape/context/cuda.hpp scape/comm/nccl.hpp scape/comm/mpi.hpp
-     scape/hierarchy/nccl.hpp scape/hierarchy/mpi.hpp scape/compat/nccl.hpp
+     scape/hierarchy/nccl.hpp scape/hierarchy/mpi.hpp
      scape/comm/gloo.hpp scape/hierarchy/gloo.hpp scape/comm/host_staged.hpp scape/hierarchy/host_staged.hpp
      scape/optim/rotated_adam.hpp)  # needs Eigen; test_rotated_adam.cpp includes it first
 
-# Core mode refuses compat/, and the headers that only forward to it.
-set(core_headers "")
+set(all "")
+set(sources all.cpp main.cpp)
 foreach(header IN LISTS headers)
-  file(STRINGS ${PROJECT_SOURCE_DIR}/include/${header} directives REGEX "^#i(nclude|fndef) ")
-  if(NOT header MATCHES "^scape/compat/" AND
-     NOT directives MATCHES "^(#include <scape/compat/[^;]*;?)+$")
-    list(APPEND core_headers ${header})
+  string(APPEND all "#include <${header}>\n")
+  if(SCAPE_TEST_ALL)
+    string(REPLACE "/" "_" source "${header}.cpp")
+    file(CONFIGURE OUTPUT ${source} CONTENT "#include <${header}>\n")
+    list(APPEND sources ${source})
   endif()
 endforeach()
-
-function(scape_add_header_units mode)
-  set(all "")
-  set(sources ${mode}/all.cpp)
-  foreach(header IN LISTS ARGN)
-    string(APPEND all "#include <${header}>\n")
-    if(SCAPE_TEST_ALL)
-      string(REPLACE "/" "_" source "${header}.cpp")
-      file(CONFIGURE OUTPUT ${mode}/${source} CONTENT "#include <${header}>\n")
-      list(APPEND sources ${mode}/${source})
-    endif()
-  endforeach()
-  file(CONFIGURE OUTPUT ${mode}/all.cpp CONTENT "${all}")
-  list(TRANSFORM sources PREPEND ${CMAKE_CURRENT_BINARY_DIR}/)
-  add_library(headers_${mode} OBJECT ${sources})
-  target_link_libraries(headers_${mode} PRIVATE scape_development)
-  target_compile_options(headers_${mode} PRIVATE -Werror -O0)
-endfunction()
-scape_add_header_units(default ${headers})
-scape_add_header_units(core ${core_headers})
-target_link_libraries(headers_core PRIVATE scape::core)
-
-file(CONFIGURE OUTPUT main.cpp CONTENT "int main() {}\n")
-add_executable(headers ${CMAKE_CURRENT_BINARY_DIR}/main.cpp)
-target_link_libraries(headers PRIVATE scape_development headers_default headers_core)
+file(CONFIGURE OUTPUT all.cpp CONTENT "${all}")
+file(CONFIGURE OUTPUT main.cpp CONTENT "${all}int main() {}\n")
+list(TRANSFORM sources PREPEND ${CMAKE_CURRENT_BINARY_DIR}/)
+add_executable(headers ${sources})
+target_link_libraries(headers PRIVATE scape_development)
+target_compile_options(headers PRIVATE -Werror -O0)
 add_test(NAME headers.link_twice COMMAND headers)
 
 add_test(NAME headers.macros
@@ -66,7 +48,7 @@ endif()
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64")
   set(rules adamw)
   if(SCAPE_TEST_ALL)
-    list(APPEND rules adams observing_adamw)
+    list(APPEND rules adams)
   endif()
   foreach(rule IN LISTS rules)
     add_test(NAME headers.vectorised_${rule}

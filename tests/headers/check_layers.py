@@ -12,7 +12,7 @@ from pathlib import Path
 
 # Lowest first. A header is in the layer of the first pattern that matches its path without suffix.
 LAYERS = {
-    "base": "config version error limits float16 span wire workspace compat/fields detail/base/*",
+    "base": "config version error limits float16 span wire workspace detail/base/*",
     "layout and contexts": "layout tensor_boundaries concepts context/* bitmask/view update_rule "
     "pipeline/* detail/host/background "
     "detail/cuda/threaded_background "
@@ -30,7 +30,7 @@ LAYERS = {
     "moment_state lagged_mask_allgather collective_handle rebuild_schedule single_buffer_* "
     "direction_damping detail/primitives/*",
     "geometry": "detail/geometry/*",
-    "options": "optim/options optim/recipe optim/rule",
+    "options": "optim/options optim/recipe",
     "checkpoint formats": "detail/checkpoint/* checkpoint_set",
     "optimizer state": "detail/optimizer/*",
     "step": "detail/step/*",
@@ -39,19 +39,7 @@ LAYERS = {
     "embedding": "detail/embedding detail/embedding/*",
     "checkpoint directory": "checkpoint",
     "umbrella and C interface": "scape detail/c/*",
-    "compat": "compat/*",
 }
-# Released paths whose whole content is in compat/.
-FORWARDERS = (
-    "comm/hierarchical",
-    "cost_model",
-    "step_memory",
-    "step_plan",
-    "optim/dense_optimizer",
-    "optim/observing_adamw",
-    "optim/statistics",
-)
-GUARDED = re.compile(r"^#ifndef SCAPE_NO_DEPRECATED\n(#include <scape/compat/.*\n)+#endif", re.M)
 
 
 def stem(header):
@@ -59,8 +47,6 @@ def stem(header):
 
 
 def layer_of(header):
-    if stem(header) in FORWARDERS:
-        return "compat"
     for layer, patterns in LAYERS.items():
         if any(fnmatch(stem(header), pattern) for pattern in patterns.split()):
             return layer
@@ -106,9 +92,7 @@ def binding_problems(folder):
 def main():
     root = Path(sys.argv[1]) / "scape"
     includes = {
-        str(path.relative_to(root)): re.findall(
-            r"^#include <scape/(.*?)>", GUARDED.sub("", path.read_text()), re.M
-        )
+        str(path.relative_to(root)): re.findall(r"^#include <scape/(.*?)>", path.read_text(), re.M)
         for path in sorted(root.rglob("*"))
         if path.is_file()
     }

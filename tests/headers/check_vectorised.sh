@@ -5,8 +5,7 @@
 # rule can prevent it, and the update is then three times slower.
 set -eu
 passes=$2/scape/detail/host/update.hpp
-[ "$3" = observing_adamw ] && calls='update|observe' || calls=update
-loops=$(awk "/for \\(/ { loop = NR } / Rule::($calls)\\(/ { print loop }" "$passes")
+loops=$(awk "/for \\(/ { loop = NR } / Rule::update\\(/ { print loop }" "$passes")
 test -n "$loops"
 # g++ 11 needs a tuning that allows gather instructions, as in cmake/ScapeGpuNodes.cmake.
 case $("$1" -dumpversion) in 11*) tune=haswell ;; *) tune=generic ;; esac

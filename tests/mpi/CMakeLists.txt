@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-# Each test_*.cpp here and in compat/mpi/ is a target mpi_*, and a test <name>.np<N> for each number
-# of processes, oversubscribed where the machine is small: cases that want another number do nothing.
+# Each test_*.cpp here is a target mpi_*, and a test <name>.np<N> for each number of processes,
+# oversubscribed where the machine is small: cases that want another number do nothing.
 include(launcher.cmake)
 
 add_library(scape_mpi_main OBJECT ../support/mpi_main.cpp)
@@ -8,38 +8,31 @@ target_link_libraries(scape_mpi_main PUBLIC scape_development scape::mpi doctest
 target_link_libraries(scape_mpi_main PRIVATE scape_test_flags)
 target_compile_definitions(scape_mpi_main PUBLIC DOCTEST_CONFIG_SUPER_FAST_ASSERTS SCAPE_TEST_MPI)
 
-function(scape_add_mpi_folder program folder mode)
-  scape_add_test_folder(${program} ${folder} PREFIX mpi LIBRARIES scape_mpi_main ${mode})
-  foreach(name IN LISTS names)
-    add_dependencies(mpi_tests ${${name}_program})
-    set(sizes 1 2 3 4)
-    set(long_sizes 7 8)
-    if(name STREQUAL mpi_hierarchical)
-      set(sizes 4)
-      set(long_sizes 8)
-    elseif(name STREQUAL mpi_sparse_optimizer)
-      list(PREPEND long_sizes 6)  # the recorded weights of 2 nodes of 3
+scape_add_test_folder(tests_mpi mpi PREFIX mpi LIBRARIES scape_mpi_main scape_host_test)
+foreach(name IN LISTS names)
+  add_dependencies(mpi_tests ${${name}_program})
+  set(sizes 1 2 3 4)
+  set(long_sizes 7 8)
+  if(name STREQUAL mpi_hierarchical)
+    set(sizes 4)
+    set(long_sizes 8)
+  elseif(name STREQUAL mpi_sparse_optimizer)
+    list(PREPEND long_sizes 6)  # the recorded weights of 2 nodes of 3
+  endif()
+  if(SCAPE_TEST_ALL)
+    list(APPEND sizes ${long_sizes})
+  endif()
+  foreach(processes IN LISTS sizes)
+    scape_add_mpi_test(${name}.np${processes} ${processes} ${${name}_command})
+    if(name STREQUAL mpi_mpi)
+      scape_add_to_subset(mpich ${name}.np${processes} ${${name}_program})
     endif()
-    if(SCAPE_TEST_ALL)
-      list(APPEND sizes ${long_sizes})
-    endif()
-    foreach(processes IN LISTS sizes)
-      scape_add_mpi_test(${name}.np${processes} ${processes} ${${name}_command})
-      if(name STREQUAL mpi_mpi)
-        scape_add_to_subset(mpich ${name}.np${processes} ${${name}_program})
-      endif()
-    endforeach()
   endforeach()
-  set(mpi_hierarchical_program ${mpi_hierarchical_program} PARENT_SCOPE)
-endfunction()
-scape_add_mpi_folder(tests_mpi mpi scape_core_test)
-if(SCAPE_TEST_ALL)  # mostly the cases of compat/ once more
-  scape_add_mpi_folder(tests_compat_mpi compat/mpi scape_compat_test)
-endif()
+endforeach()
 
 # What a process may do once only: start MPI, end it, die.
 add_executable(mpi_process process.cpp)
-target_link_libraries(mpi_process PRIVATE scape_core_test scape::mpi)
+target_link_libraries(mpi_process PRIVATE scape_host_test scape::mpi)
 add_dependencies(mpi_tests mpi_process)
 foreach(mode lifetime funneled)
   scape_add_mpi_test(mpi_process.${mode} 1 $<TARGET_FILE:mpi_process> ${mode})
@@ -58,7 +51,7 @@ endforeach()
 # These jobs go on after failures. Only Open MPI's launcher lets them survive a killed process.
 if(CMAKE_SYSTEM_NAME STREQUAL Linux)
   add_executable(mpi_recovery recovery.cpp)
-  target_link_libraries(mpi_recovery PRIVATE scape_core_test scape::mpi)
+  target_link_libraries(mpi_recovery PRIVATE scape_host_test scape::mpi)
   add_dependencies(mpi_tests mpi_recovery)
   set(modes regroups unrecovered stuck)
   if(launcher MATCHES "OpenRTE")
@@ -76,7 +69,7 @@ endif()
 # A training whose ranks are killed; SCAPE_KILLS: how often.
 set(SCAPE_KILLS 3 CACHE STRING "Trainings over MPI in which a rank is killed")
 add_executable(mpi_training training.cpp)
-target_link_libraries(mpi_training PRIVATE scape_core_test scape::mpi)
+target_link_libraries(mpi_training PRIVATE scape_host_test scape::mpi)
 if(SCAPE_TEST_ALL)
   add_dependencies(mpi_tests mpi_training)
   add_test(NAME mpi_training.killed
@@ -114,18 +107,14 @@ if(NOT SCAPE_TEST_ALL)
   return()
 endif()
 
-if(TARGET c_trainer)
-  add_dependencies(mpi_tests c_trainer sparse_adamw_c_mpi)
-  scape_add_mpi_test(mpi_sparse_adamw_c 2 $<TARGET_FILE:sparse_adamw_c_mpi> sparse_adamw_checkpoints)
+if(TARGET c_train_mpi)
   add_dependencies(mpi_tests c_train_mpi c_interface_mpi)
   scape_add_mpi_test(mpi_c_interface 4 $<TARGET_FILE:c_interface_mpi> c_interface_checkpoints)
-  foreach(example c_train_mpi c_trainer)
-    add_test(NAME mpi_${example}
-             COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/c_trainer.sh $<TARGET_FILE:${example}>
-                     ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} 2 ${mpi_flags})
-    set_tests_properties(mpi_${example} PROPERTIES
-      LABELS mpi TIMEOUT 600 ENVIRONMENT "${mpi_environment}")
-  endforeach()
+  add_test(NAME mpi_c_train_mpi
+           COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/c_trainer.sh $<TARGET_FILE:c_train_mpi>
+                   ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} 2 ${mpi_flags})
+  set_tests_properties(mpi_c_train_mpi PROPERTIES
+    LABELS mpi TIMEOUT 600 ENVIRONMENT "${mpi_environment}")
   if(SCAPE_TEST_PACKAGE)
     add_test(NAME manual.c
              COMMAND sh ${PROJECT_SOURCE_DIR}/tests/docs/c_interface.sh ${PROJECT_SOURCE_DIR}

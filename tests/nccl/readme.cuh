@@ -95,7 +95,7 @@ TEST_CASE("the manual's all-reduces and optimizer work over a borrowed communica
 void train_on_nodes(ncclComm_t trainers_comm, scape::layout const& layout,
                     scape::sparse_optimizer_options const& options, cudaStream_t stream,
                     std::span<float> weights, std::span<float> gradient, float lr) {
-#include "hierarchical_2.inc"
+#include "sites_5.inc"
 }
 
 void nccl_settings(ncclComm_t nccl) {

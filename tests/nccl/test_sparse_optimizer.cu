@@ -84,6 +84,14 @@ std::vector<std::string> files_of(int ranks, sparse_optimizer_options const& o) 
 
 void check(cudaError_t error) { detail::check_cuda(error, "test", "a call"); }
 
+TEST_CASE("check_agreement is refused on streams") {
+  nccl_backend::ranks(1, [](nccl_communicator& comm) {
+    sparse_optimizer_options const o{.ramp_steps = 0, .check_agreement = true};
+    CHECK(rejects([&] { optimizer_rig<nccl_backend, adamw> const r(comm, model(1), o); },
+                  {"check_agreement", "host"}));
+  });
+}
+
 }  // namespace
 
 TEST_CASE("weights and files have the host's bits") {

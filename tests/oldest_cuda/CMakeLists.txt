@@ -6,12 +6,12 @@ project(scape_oldest_cuda LANGUAGES CXX CUDA)
 add_subdirectory(../.. scape)
 
 add_executable(trainer trainer.cu)
-target_link_libraries(trainer PRIVATE scape::core scape::nccl)
+target_link_libraries(trainer PRIVATE scape::scape scape::nccl)
 target_compile_definitions(trainer PRIVATE SCAPE_TEST_OLDEST)
 target_compile_options(trainer PRIVATE -Werror=all-warnings -Xcompiler=-Wall,-Wextra,-Werror)
 
 # The other CUDA sources that users compile: the C interface and the PyTorch package.
 add_library(package OBJECT ../../examples/pytorch/cpp/cuda_unity.cu)
-target_link_libraries(package PRIVATE scape::core scape::cuda)
+target_link_libraries(package PRIVATE scape::scape scape::cuda)
 set_target_properties(scape_c_nccl PROPERTIES EXCLUDE_FROM_ALL OFF)
 set_target_properties(package scape_c_nccl PROPERTIES CUDA_ARCHITECTURES 90-virtual)

@@ -64,5 +64,14 @@ TEST_CASE("published_adams selects without a bound") {
   CHECK(starved<published_adams>(o).age.back() == detail::longest_silence);
 }
 
+struct unbounded_adamw : adamw {
+  static constexpr bool bounds_staleness = false;
+};
+
+TEST_CASE("with_bounded_staleness gives a rule the bound") {
+  CHECK(starved<unbounded_adamw>({.ramp_steps = 0}).age.back() == detail::longest_silence);
+  check_starved_decay<with_bounded_staleness<unbounded_adamw>>();
+}
+
 }  // namespace
 }  // namespace scape::testing

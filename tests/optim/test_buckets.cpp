@@ -55,7 +55,9 @@ TEST_CASE("a call out of place is refused, and the step goes on unchanged") {
     auto& opt = r.optimizer;
     opt.set_arguments(r.ctx, {});
     CHECK(rejects([&] { plain.optimizer.add_gradient(r.ctx, head, of_head); }, {"needs options"}));
-    CHECK(rejects([&] { r.step(gradient); }, {"add_gradient() and finish_step()"}));
+    CHECK(rejects([&] { r.optimizer.check(r.ctx, r.weights, gradient); }, {"parts of a step"}));
+    CHECK(rejects([&] { r.optimizer.reduce(r.ctx, gradient); }, {"parts of a step"}));
+    CHECK(rejects([&] { r.optimizer.update(r.ctx, r.weights, gradient); }, {"parts of a step"}));
     opt.add_gradient(r.ctx, head, of_head);
     CHECK(rejects([&] { opt.add_gradient(r.ctx, head, of_head); }, {"'head' has had its last"}));
     CHECK(rejects([&] { opt.add_gradient(r.ctx, 8, of_head); }, {"tensor 8 is not one"}));
@@ -304,6 +306,30 @@ TEST_CASE("within a bucket no message is longer than 1.3 times the mean") {
       CHECK(worst <= 1.3);
     }
   }
+}
+
+TEST_CASE("step() with buckets takes a long table with gaps, and refuses a step that has begun") {
+  constexpr std::int64_t count = 2 * detail::batch_tensors + 1, length = 5, n = count * length;
+  auto const spans = make_vector(
+      count, [](std::int64_t t) { return parameter_span{.offset = t * length, .length = length}; });
+  layout const l(n, 2, spans);
+  thread_backend::ranks(2, [&](auto& comm) {
+    sparse_optimizer_options const o{.ramp_steps = 0, .buckets = 4};
+    rig<thread_backend> got(comm, l, o), want(comm, l, o);
+    auto gradient = normal_gradient(1, comm.rank(), 0, n);
+    auto table =
+        make_vector(count, [&](auto t) { return tensor_in(l, at(t), std::span(gradient)); });
+    std::ranges::fill(std::exchange(table[7], {}), 0.0F);
+    CHECK(rejects([&] { got.step(std::vector<float>(3)); }, {"length of gradient"}));
+    for (int t = 0; t < 3; ++t) {
+      got.optimizer.step(got.ctx, got.weights, table);
+      take_step(want, gradient, backwards(l));
+    }
+    CHECK(got.state() == want.state());
+    got.optimizer.add_gradient(got.ctx, 0, table[0], /*last=*/false);
+    CHECK_THROWS_AS(got.optimizer.step(got.ctx, got.weights, table), argument_error);
+    CHECK(!got.optimizer.finish_step(got.ctx, got.weights).skipped);
+  });
 }
 
 }  // namespace

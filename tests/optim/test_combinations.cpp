@@ -136,10 +136,6 @@ std::vector<float> train_on(Ranks& ranks, features const& f) {
   return weights;
 }
 
-struct observing : adamw {
-  static void observe(rule_scalars const&, float, float&) noexcept {}
-};
-
 template <class Rule>
 std::vector<float> train_with(thread_communicator& comm, features const& f) {
   if (!f.contains("hierarchical_optimizer")) return train_on<Rule>(comm, f);
@@ -148,7 +144,6 @@ std::vector<float> train_with(thread_communicator& comm, features const& f) {
 }
 
 std::vector<float> train(thread_communicator& comm, features const& f) {
-  if (f.contains("a rule that has observe")) return train_with<observing>(comm, f);
   if (f.contains("a rule without bounded staleness")) return train_with<published_adams>(comm, f);
   return train_with<adamw>(comm, f);
 }
@@ -158,20 +153,14 @@ TEST_CASE("every row of the table of combinations is refused") {
     std::string message;
     char const* test = nullptr;  // the file that checks it, where this program cannot
   };
-  char const* const compat = "tests/compat/test_compat_optimizer.cpp";
   std::map<std::string, expectation> const cases{
       {"a bfloat16 residual without buckets", {"a bfloat16 residual needs buckets"}},
       {"overlap_forward without buckets", {"overlap_forward needs buckets"}},
       {"add_gradient without buckets", {"this needs options.buckets"}},
-      {"buckets with step", {"a step is add_gradient() and finish_step()"}},
       {"buckets with lag=0", {"buckets need a lag of 1 or more"}},
       {"buckets with check_agreement", {"check_agreement does not work with buckets"}},
-      {"buckets with a rule that has observe", {"buckets need a rule"}},
       {"buckets with a rule without bounded staleness", {"buckets need a rule"}},
-      {"buckets with deprecated options", {"buckets do not work with deprecated", compat}},
-      {"delay with a rule that has observe", {"delay needs a rule"}},
       {"delay with a rule without bounded staleness", {"delay needs a rule"}},
-      {"delay with deprecated options", {"delay does not work with deprecated", compat}},
       {"delay with lag=0", {"delay needs a lag of 1"}},
       {"delay with lag>1", {"delay needs a lag of 1"}},
       {"delay with statistics", {"do not work with delay"}},
@@ -179,13 +168,12 @@ TEST_CASE("every row of the table of combinations is refused") {
       {"delay with a step in parts", {"with delay the update runs beside"}},
       {"delay with use_group_scalars", {"with delay the update runs beside"}},
       {"delay with CUDA graphs", {"cannot be captured", "tests/nccl/test_sparse_delay.cu"}},
-      {"damping with a rule that has observe", {"damping needs a rule"}},
       {"damping with CUDA graphs", {"cannot be captured", "tests/nccl/test_sparse_damping.cu"}},
       {"delay_start without delay", {"delay_start needs delay"}},
       {"use_group_scalars with lr_scale", {"lr_scale"}},
       {"use_group_scalars with decay_scale", {"decay_scale"}},
       {"density=0 with a sparsity warm-up", {"cannot end at density 0"}},
-      {"check_agreement with CUDA", {"check_agreement", "tests/nccl/test_compat_optimizer.cu"}},
+      {"check_agreement with CUDA", {"check_agreement", "tests/nccl/test_sparse_optimizer.cu"}},
       {"register_memory without NCCL", {"register_memory needs an nccl_communicator"}}};
   auto const table = read_table();
   CHECK(table.size() == cases.size());
@@ -232,6 +220,7 @@ TEST_CASE("every pair that the table of combinations does not list trains") {
                                        "lag=0",
                                        "lag>1",
                                        "buckets",
+                                       "step",
                                        "a bfloat16 residual",
                                        "overlap_forward",
                                        "delay",
@@ -243,7 +232,6 @@ TEST_CASE("every pair that the table of combinations does not list trains") {
                                        "use_group_scalars",
                                        "a step in parts",
                                        "hierarchical_optimizer",
-                                       "a rule that has observe",
                                        "a rule without bounded staleness",
                                        "damping",
                                        "all others"})) {

@@ -376,7 +376,7 @@ TEST_CASE("damping refuses a layout without shapes, and calls out of order") {
       CHECK(rejects(make(end_to_end({{.length = 100, .columns = 10, .rows = rows}}, 1), 8),
                     {"whole matrices"}));
     }
-    CHECK(rejects(make(square(), -1), {"damping is negative"}));
+    CHECK(rejects(make(square(), -2), {"damping is negative"}));
     CHECK(rejects(make(square(), 33), {"damping", "32"}));
 
     host_rig<> rig(comm, square(), 2);

@@ -8,8 +8,8 @@
 #include <string_view>
 #include <vector>
 
-#include <scape/optim/rule.hpp>
 #include <scape/scape.hpp>
+#include <scape/update_rule.hpp>
 
 #include "support/optimizer_rig.hpp"
 #include "support/thread_backend.hpp"

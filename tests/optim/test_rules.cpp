@@ -9,7 +9,7 @@
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
 #include <scape/optim/published_adams.hpp>
-#include <scape/optim/rule.hpp>
+#include <scape/update_rule.hpp>
 
 #include "support/single_coordinates.hpp"
 
@@ -72,10 +72,10 @@ TEST_CASE("from the reduced buffer alone, AdamW tells a gradient's signal from i
                        {4, 0.95F, 1.01},
                        {4, 0.999F, 1.01}}) {
     noise const g(1, e.mean);
-    auto const dense = noise_moves<single_buffer_adamw>(g, 1, e.beta2);
+    auto const dense = noise_moves<adamw>(g, 1, e.beta2);
     for (int const tau : {3, 10, 30, 100}) {
-      auto const ratio = noise_moves<single_buffer_adamw>(g, tau, e.beta2, 50) / dense;
-      MESSAGE("mean ", e.mean, " beta2 ", e.beta2, " tau ", tau, ": single_buffer_adamw ", ratio);
+      auto const ratio = noise_moves<adamw>(g, tau, e.beta2, 50) / dense;
+      MESSAGE("mean ", e.mean, " beta2 ", e.beta2, " tau ", tau, ": adamw ", ratio);
       CHECK(ratio > 0.975);
       CHECK(ratio < e.most);
     }
@@ -86,18 +86,18 @@ TEST_CASE("AdamW after two steps by hand") {
   // g = 6, s = (6 - 2)^2 5/8 = 10, v = 6 / 4 + (36 + 10) 3/4 = 36, m = 5, n = 5 + 3/8.
   rule_scalars const c(0.5F, 0.5F, 2);
   float m = 2, v = 6, w = 0;
-  single_buffer_adamw::update(c, {.lr = 1}, 6, 2, m, v, w);
+  adamw::update(c, {.lr = 1}, 6, 2, m, v, w);
   CHECK(m == 5);
   CHECK(v == 36);
   CHECK(w == doctest::Approx(-2 * 5.375 / (6 + 2)));
   m = 0;
-  single_buffer_adamw::update(c, {}, 0, 100, m, v, w);
+  adamw::update(c, {}, 0, 100, m, v, w);
   CHECK(v == 18);  // one sample takes half of v at most
-  single_buffer_adamw::update({0.5F, 0.25F, 2}, {}, 0, 1, m, v, w);
+  adamw::update({0.5F, 0.25F, 2}, {}, 0, 1, m, v, w);
   CHECK(v == 4.5F);  // unless a dense step takes more
 }
 
-TEST_CASE("AdamW in one step by hand") { check_one_adamw_step<single_buffer_adamw>(); }
+TEST_CASE("AdamW in one step by hand") { check_one_adamw_step<adamw>(); }
 
 TEST_CASE(
     "the published rule is AdamS where everything is sent, and its score the moment to come") {

@@ -15,18 +15,6 @@
 namespace scape::testing::tensor_tables {
 namespace {
 
-//! Reads the gradient in the update too.
-struct observing : adamw {
-  static void observe(rule_scalars const& c, float gradient, float& v) noexcept {
-    v = c.beta2 * v + (1 - c.beta2) * gradient * gradient;
-  }
-};
-static_assert(detail::observing_rule<observing>);
-
-TEST_CASE("a rule that observes the gradient has the flat vectors' bits") {
-  check_options<thread_backend, observing, bfloat16, float>();
-}
-
 TEST_CASE("every element is found in its tensor") {
   for (unsigned seed = 0; seed < 50; ++seed) {
     CAPTURE(seed);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Dense within nodes and sparse between them, over two communicators: docs/cpp/hierarchical.md.
+//! Dense within nodes and sparse between them, over two communicators: docs/cpp/sites.md.
 #include <doctest/doctest.h>
 
 #include <cmath>

@@ -20,8 +20,7 @@ TEST_CASE_TEMPLATE("the composed primitives give bitwise the weights of sparse_o
       sweep points;
       for (auto const format : all_wires) {
         if (points.skips()) continue;
-        compose::composed_adam<Rule, thread_communicator, host_buffer> composed({}, comm, l, 0.1,
-                                                                                format);
+        compose::composed_adam<Rule, thread_communicator> composed({}, comm, l, 0.1, format);
         auto library =
             make_optimizer<Rule>(comm, l, {.density = 0.1, .ramp_steps = 0, .format = format});
         auto weights = initial_weights(l.size()), expected = weights;
@@ -45,8 +44,8 @@ TEST_CASE("the composed primitives follow sparse_optimizer bitwise with damping 
   auto const compare = [&](int ranks, wire format, int delay, int damping) {
     layout const l(1800, ranks, spans);
     run_threads(ranks, [&](thread_communicator& comm) {
-      compose::composed_adam<adamw, thread_communicator, host_buffer> composed({}, comm, l, 0.1,
-                                                                               format, damping);
+      compose::composed_adam<adamw, thread_communicator> composed({}, comm, l, 0.1, format,
+                                                                  damping);
       auto library = make_optimizer<adamw>(
           comm, l, {.ramp_steps = 0, .format = format, .delay = delay, .damping = damping});
       auto weights = initial_weights(l.size()), expected = weights;

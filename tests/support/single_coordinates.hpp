@@ -10,7 +10,7 @@
 #include <cstddef>
 #include <vector>
 
-#include <scape/optim/rule.hpp>
+#include <scape/update_rule.hpp>
 
 #include "rank_data.hpp"
 
@@ -24,13 +24,13 @@ struct noise {
     auto const others = static_cast<float>(n - 1);
     for (int j = 0; j < coordinates; ++j) {
       for (int t = 0; t < steps; ++t) {
-        own.push_back(mean + normal(3, 0, t, j));
-        sum.push_back(own.back() + others * mean + std::sqrt(others) * normal(3, 1, t, j));
+        auto const own = mean + normal(3, 0, t, j);
+        sum.push_back(own + others * mean + std::sqrt(others) * normal(3, 1, t, j));
       }
     }
   }
   int ranks;
-  std::vector<float> own, sum;
+  std::vector<float> sum;
 };
 
 //! Root mean square of weights that start at 0 and are sent every `tau` steps, after a ramp.
@@ -44,13 +44,10 @@ double noise_moves(noise const& g, int tau, float beta2, int ramp = 0) {
     float unsent = 0, m = 0, v = 0, w = 0;
     int age = 0;
     for (int t = 0; t < noise::steps; ++t) {
-      auto const own = g.own[i], sum = g.sum[i++];
+      auto const sum = g.sum[i++];
       unsent += 0.1F * c.own_share * sum;
       ++age;
       bool const arrives = t < ramp || (t + j) % tau == 0;
-      if constexpr (requires { Rule::observe(c, own, v); }) {
-        if (!arrives || age > 1) Rule::observe(c, own, v);
-      }
       if (!arrives) continue;
       c.correct(t + 1);
       Rule::update(c, {.lr = 1e-3F}, unsent, static_cast<float>(age), m, v, w);
@@ -64,14 +61,10 @@ double noise_moves(noise const& g, int tau, float beta2, int ramp = 0) {
 
 //! Where a weight is after 600 steps of a gradient of 1, if it is sent every `tau` steps.
 template <class Rule>
-double constant_moves(int tau, float own_share = 1, float beta2 = 0.95F) {
-  rule_scalars c(0.9F, beta2, 1e-8F);
-  c.own_share = own_share;
+double constant_moves(int tau) {
+  rule_scalars c(0.9F, 0.95F, 1e-8F);
   float m = 0, v = 0, w = 0;
   for (int t = tau; t <= 600; t += tau) {
-    if constexpr (requires { Rule::observe(c, 1.0F, v); }) {
-      for (int i = 0; i < tau && tau > 1; ++i) Rule::observe(c, 1, v);
-    }
     c.correct(t);
     Rule::update(c, {.lr = 1e-3F}, 0.1F * static_cast<float>(tau), static_cast<float>(tau), m, v,
                  w);

@@ -3,9 +3,6 @@
 //! Instantiates the inner loop of every update rule. This file only has to compile with
 //! optimization, because GCC 12's vectorizer for SVE crashes on some ways to write these loops.
 
-#undef SCAPE_NO_DEPRECATED  // One of the rules is deprecated.
-#define SCAPE_NO_DEPRECATION_WARNINGS
-
 #include <tuple>
 
 #include <scape/detail/host/update.hpp>
@@ -16,6 +13,6 @@
 
 auto update_loops() {
   using scape::detail::update_run;
-  return std::tuple(&update_run<scape::single_buffer_adamw>, &update_run<scape::adams>,
-                    &update_run<scape::published_adams>, &update_run<scape::observing_adamw>);
+  return std::tuple(&update_run<scape::adamw>, &update_run<scape::adams>,
+                    &update_run<scape::published_adams>);
 }

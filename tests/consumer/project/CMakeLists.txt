@@ -25,13 +25,8 @@ add_executable(consumer main.cpp)
 target_link_libraries(consumer PRIVATE scape::scape)
 add_custom_target(run COMMAND consumer)
 
-file(CONFIGURE OUTPUT core.cpp CONTENT [[
-#include <scape/config.hpp>
-#ifndef SCAPE_NO_DEPRECATED
-#error scape::core does not select core mode
-#endif
-int main() {}
-]])
+# scape::core is another name of scape::scape.
+file(CONFIGURE OUTPUT core.cpp CONTENT "#include <scape/config.hpp>\nint main() {}\n")
 add_executable(consumer_core ${PROJECT_BINARY_DIR}/core.cpp)
 target_link_libraries(consumer_core PRIVATE scape::core)
 add_dependencies(run consumer_core)
@@ -49,7 +44,7 @@ if(WITH_NVCC)
   enable_language(CUDA)
   add_executable(consumer_nvcc ../manual_app.cpp)
   set_source_files_properties(../manual_app.cpp PROPERTIES LANGUAGE CUDA)
-  target_link_libraries(consumer_nvcc PRIVATE scape::core scape::nccl)
+  target_link_libraries(consumer_nvcc PRIVATE scape::scape scape::nccl)
   add_dependencies(run consumer_nvcc)
 endif()
 

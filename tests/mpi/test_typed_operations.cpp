@@ -7,19 +7,15 @@
 #include <vector>
 
 #include <scape/comm/mpi.hpp>
-#include <scape/hierarchy/mpi.hpp>
 
 #include "cases/typed_host_operations.hpp"
-#include "compat/cases/hierarchical_communicator.hpp"
-#include "compat/cases/observing_adamw.hpp"
-#include "compat/cases/sparse_collectives.hpp"
 #include "support/allocation_counter.hpp"
 
 namespace scape::testing {
 namespace {
 
 TEST_CASE("count_limit and a progress thread change no result") {
-  mpi_communicator comm(MPI_COMM_WORLD, {.count_limit = 1000, .progress = mpi_progress::thread});
+  mpi_communicator comm(MPI_COMM_WORLD, {.progress_thread = true, .count_limit = 1000});
   check_typed_collectives<mpi_backend>(comm);
   check_mixed_operations(comm);
   CHECK(rejects([] { mpi_communicator const none(MPI_COMM_WORLD, {.count_limit = 0}); },
@@ -28,7 +24,7 @@ TEST_CASE("count_limit and a progress thread change no result") {
 
 TEST_CASE("the progress thread finishes a reduction for a rank that is busy elsewhere") {
   host_context const ctx;
-  mpi_communicator comm(MPI_COMM_WORLD, {.progress = mpi_progress::thread});
+  mpi_communicator comm(MPI_COMM_WORLD, {.progress_thread = true});
   std::vector<int> sum(100000, 1);
   auto handle = comm.all_reduce(ctx, sum, std::span(sum));
   if (comm.rank() != 0) handle.wait(ctx);

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 #include <doctest/doctest.h>
 
-#include <concepts>
 #include <string_view>
 
 #include "cases/mask_views.hpp"
@@ -9,8 +8,6 @@
 
 namespace scape::testing {
 namespace {
-
-static_assert(statistic<stored_score> && std::same_as<carver, arena>);
 
 TEST_CASE_TEMPLATE("operations on views equal a reference", Backend, ALL_CONTEXTS) {
   check_mask_views<Backend>();

@@ -19,12 +19,12 @@
 namespace scape::testing {
 namespace {
 
-static_assert(has_send_recv<nccl_communicator_ref, float> && std::copyable<nccl_handle>);
-static_assert(has_reduce_scatter<nccl_communicator, __half, maximum>);
-static_assert(!has_all_reduce<nccl_communicator, std::int16_t>);
-static_assert(!has_all_reduce<nccl_communicator, float, std::minus<>>);
+static_assert(std::copyable<nccl_handle>);
+static_assert(reduces<nccl_communicator, __half, maximum>);
+static_assert(!reduces<nccl_communicator, std::int16_t>);
+static_assert(!reduces<nccl_communicator, float, std::minus<>>);
 
-void check_ring(nccl_operations& comm) {
+void check_ring(nccl_communicator& comm) {
   rank_stream const s;
   int const previous = (comm.rank() + comm.size() - 1) % comm.size();
   device_array<int> const out(std::vector<int>(100, comm.rank())), in(100);

@@ -21,6 +21,8 @@ struct checkpoint_set {
   std::int64_t step = 0;  //!< number of calls of the optimizer's step(), including skipped steps
   std::uint32_t id = 0;   //!< random identifier of the run
   int ranks = 0;          //!< number of ranks in the job; 0 means that there is no checkpoint
+  //! Compares all members. nvcc does not define the operator that the ordering below implies.
+  friend bool operator==(checkpoint_set const&, checkpoint_set const&) = default;
   //! Orders checkpoints from oldest to newest.
   // NOLINTNEXTLINE(modernize-use-nullptr): clang-tidy 14 misreads the defaulted comparison
   friend auto operator<=>(checkpoint_set const&, checkpoint_set const&) = default;

@@ -7,7 +7,7 @@ function(scape_add_c_test_program backend)
   set(program c_interface_${backend})
   add_executable(${program} ${on_request} trainer.c sites.c reference.cpp ${ARGN})
   target_link_libraries(${program} PRIVATE
-    scape::c_${backend} scape_development scape::core scape_test_flags)
+    scape::c_${backend} scape_development scape_test_flags)
   target_compile_options(${program} PRIVATE -O0
     "$<$<COMPILE_LANGUAGE:C>:${SCAPE_WARNINGS};-pedantic-errors>")
   set_target_properties(${program} PROPERTIES C_STANDARD 99 C_EXTENSIONS OFF)

@@ -15,6 +15,7 @@
 #include <string_view>
 #include <vector>
 
+#include <scape/config.hpp>
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/error.hpp>
 

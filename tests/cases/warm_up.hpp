@@ -113,7 +113,7 @@ TEST_CASE_TEMPLATE("the warm-up of Llama-3-8B on 16 ranks adds at most 0.3 bytes
   for (int const count : {8, 16, 64}) {
     auto o = settings_of(recipe_name::recommended).options;
     o.buckets = count;
-    auto const config = detail::config_of<adamw>(o);
+    auto const config = detail::config_of<adamw>("test", l, o);
     detail::optimizer_shape const shape(l, o, {});
     detail::warm_up_sizes<C> const sizes(shape, config, {shape, config},
                                          detail::warm_up_sizes<C>::allowance(shape));

@@ -162,8 +162,8 @@ TEST_CASE("without bias correction, a first step has the uncorrected length and 
 }
 
 TEST_CASE("statistics give the overlap of consecutive masks and the residual's norm") {
-  constexpr std::int64_t n = 1000;
   thread_backend::ranks(2, [](auto& comm) {
+    constexpr std::int64_t n = 1000;
     rig r(comm, layout(n, 2), {.ramp_steps = 0, .format = wire::float32, .statistics = true});
     std::vector<char> last(at(n));
     for (int t = 0; t < 6; ++t) {

@@ -40,7 +40,7 @@ TEST_CASE("a recipe's layout is balanced for its density, and an unknown recipe 
   for (auto const name : {recipe_name::recommended, recipe_name::slow_links}) {
     auto const [options, shards] = settings_of(name);
     CHECK(shards.balance == options.density);
-    CHECK(detail::config_of<adamw>(options).short_warm_up() == 64);
+    CHECK(detail::config_of<adamw>("test", layout(0, 1), options).short_warm_up() == 64);
   }
   // NOLINTNEXTLINE(*EnumCastOutOfRange)
   CHECK(rejects([] { (void)settings_of(static_cast<recipe_name>(2)); }, {"not a recipe"}));

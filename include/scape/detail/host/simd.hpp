@@ -213,15 +213,17 @@ SCAPE_ALWAYS_INLINE __m128i quantize_eight(__m256i bits, __m256i offset, __m256i
   return _mm_packs_epi32(_mm256_castsi256_si128(code), _mm256_extracti128_si256(code, 1));
 }
 
-//! These two handle a window with an Inf or a NaN, which is rare.
+//! These two handle a window with an Inf or a NaN, which is rare, so they are compiled for size.
 template <class Code>
-SCAPE_COLD std::uint32_t quantize_nonfinite(float const* values, std::int64_t count,
-                                            std::uint8_t* codes, float* sent) noexcept {
+[[gnu::flatten]] SCAPE_COLD std::uint32_t quantize_nonfinite(float const* values,
+                                                             std::int64_t count,
+                                                             std::uint8_t* codes,
+                                                             float* sent) noexcept {
   return portable::quantize<Code>(values, count, codes, sent);
 }
 template <class Code>
-SCAPE_COLD void dequantize_nonfinite(std::uint8_t const* codes, std::int64_t n, std::uint32_t scale,
-                                     float* values) noexcept {
+[[gnu::flatten]] SCAPE_COLD void dequantize_nonfinite(std::uint8_t const* codes, std::int64_t n,
+                                                      std::uint32_t scale, float* values) noexcept {
   portable::dequantize<Code>(codes, n, scale, values);
 }
 

@@ -111,9 +111,8 @@ std::uint32_t scale_of(float const* values, std::int64_t count, std::uint32_t la
 //! Quantizes up to a window of values with a scaled_code and returns their scale. sent[i] becomes
 //! the dequantized values[i]. All arrays hold padded_lanes(count) values; padding is encoded as 0.
 template <class Code>
-SCAPE_ALWAYS_INLINE std::uint32_t quantize(float const* SCAPE_RESTRICT values, std::int64_t count,
-                                           std::uint8_t* SCAPE_RESTRICT codes,
-                                           float* SCAPE_RESTRICT sent) noexcept {
+std::uint32_t quantize(float const* SCAPE_RESTRICT values, std::int64_t count,
+                       std::uint8_t* SCAPE_RESTRICT codes, float* SCAPE_RESTRICT sent) noexcept {
   auto const scale = scale_of<Code>(values, count, largest_magnitude(values, count));
   auto const n = padded_lanes(count);
   std::uint8_t unpaired[window_length] = {};
@@ -136,8 +135,8 @@ SCAPE_ALWAYS_INLINE std::uint32_t quantize(float const* SCAPE_RESTRICT values, s
 
 //! Decodes n values of a scaled_code; n is a multiple of vector_lanes.
 template <class Code>
-SCAPE_ALWAYS_INLINE void dequantize(std::uint8_t const* SCAPE_RESTRICT codes, std::int64_t n,
-                                    std::uint32_t scale, float* SCAPE_RESTRICT values) noexcept {
+void dequantize(std::uint8_t const* SCAPE_RESTRICT codes, std::int64_t n, std::uint32_t scale,
+                float* SCAPE_RESTRICT values) noexcept {
   if constexpr (Code::bits == 4) {
     for (std::int64_t i = 0; i < n / 2; ++i) {
       values[2 * i] = Code::decode(codes[i] & 15, scale);

@@ -98,7 +98,7 @@ def upgraded_notes(
     if not (has_placeholders or (is_up_to_0_3 and per_node > 1)):
         return notes
 
-    synced, own = set(inventory.synced), set(inventory.local)
+    synced, own = set(inventory.synced), {p: k for k, p in enumerate(inventory.local)}
     slots = entries if has_placeholders else inventory.synced
     if replica.queue is not None and not is_up_to_0_3:  # With buckets, placeholders came last.
         slots = sorted(slots, key=lambda p: p not in synced)
@@ -107,7 +107,7 @@ def upgraded_notes(
         if is_up_to_0_3:
             lengths = [p.length for p in parameters]
             sets[b]["starts"] = _slice_starts(lengths, rank % per_node, per_node)
-            sets[b]["rank_local"] = {p.name: j for j, p in enumerate(parameters) if p in own}
+            sets[b]["rank_local"] = {own[p]: j for j, p in enumerate(parameters) if p in own}
         _mark_unused(sets[b], parameters, synced, records[b], is_whole=per_node == 1)
     return notes
 
@@ -118,13 +118,14 @@ def read_local_moments(
     """Reads the moments of the rank-local parameters that a release up to 0.3 synced. Returns a
     collective function that gives them to those parameters on all ranks.
 
-    `notes` are upgraded ones. `records_of` gives the records of a saved set that this rank
-    verifies, so that the ranks together read each shard once.
+    `notes` are upgraded ones, where a set's "rank_local" maps the numbers of those parameters to
+    their slots. `records_of` gives the records of a saved set that this rank verifies, so that the
+    ranks together read each shard once.
     """
     states = {}
-    for p in replica.local.parameters:
+    for k, p in enumerate(replica.local.parameters):
         for b, each in enumerate(notes["buckets"]):
-            if (j := each.get("rank_local", {}).get(p.name)) is not None:
+            if (j := each.get("rank_local", {}).get(k)) is not None:
                 states[p] = each["steps"][j], _read_moments(p, j, records_of(b))
 
     def restore() -> None:
@@ -155,7 +156,7 @@ def _parameters_by_slot(
     sets = sort_into_sets(slots, None)
     matches = match_sets([dict(enumerate(record.layout.names)) for record in records], sets)
     return {
-        b: [parameters[indices.index(j)] for j in range(len(indices))]
+        b: [p for _, p in sorted(zip(indices, parameters))]
         for parameters, (b, indices) in zip(sets, matches)
     }
 

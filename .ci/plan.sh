@@ -28,7 +28,7 @@ package              1/6     30  cmake/@(Doxyfile|doxygen|scape|Scape@(Install|A
 site                 3/4     70  cmake/@(site/|Doxyfile|doxygen|ScapeApiDocs) docs/ README.md
 tests_extras         17/24 2070  tests/consumer/ tests/optim/test_rotated \
                                  tests/examples/ tests/fixtures/*/rotated \
-                                 tests/compile_fail/one_error tests/docs/porting.sh \
+                                 tests/compile_fail/one_error \
                                  tests/mpi/@(c_trainer|killed_training|paci|train)
 c_interface          4/12   150  tests/c/ tests/@(gloo|mpi)/c_trainer tests/docs/c_interface docs/cpp/c.md
 wheel                0/1    310

@@ -101,15 +101,12 @@ torchtitan_extras() { on_cpus torchtitan slow; }
 # The oldest release that pyproject.toml allows, on CPUs, with the wheel of the stage above.
 oldest_torch() {
   needs_torch || return 0
-  local version left_out python=$env/bin/python env=$PWD/build/oldest_torch_env
+  local version python=$env/bin/python env=$PWD/build/oldest_torch_env
   version=$(sed -n 's/^dependencies = .*"torch >=\([0-9.]*\)".*/\1/p' examples/pytorch/pyproject.toml)
   [ -x "$env/bin/pip" ] || "$python" -m venv "$env"
   pip_install "torch==${version:?}.*" numpy pytest # It takes 5 GB, and Python 3.12 at most.
   pip_install --no-deps --force-reinstall build/pytorch_wheel/*.whl
-  cat .ci/oldest_torch_exclusions.txt
-  mapfile -t left_out < <(sed -n 's|^test_.*::|--deselect=tests/pytorch/&|p
-    s|^test_|--ignore=tests/pytorch/&|p' .ci/oldest_torch_exclusions.txt)
-  SCAPE_TEST_TIMEOUT=600 on_cpus pytorch 'not slow' --rootdir=. "${left_out[@]}"
+  SCAPE_TEST_TIMEOUT=600 on_cpus pytorch 'not slow'
 }
 
 # Prepares the stage for CUDA tensors, or marks it as skipped and fails.

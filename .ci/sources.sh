@@ -51,7 +51,7 @@ c_interface         examples/c_interface/!(*nccl*)$
 cuda_c_interface    examples/c_interface/!(*gloo*|*mpi*)$
 cuda_compose        examples/compose/
 cuda_recovery       examples/paci/*.cu examples/regroup/
-cuda_examples       examples/@(nccl_multi_gpu|overlap|basis_rotation|support|train_gpt)/*.cu
+cuda_examples       examples/@(nccl_multi_gpu|overlap|basis_rotation|support)/*.cu
 # Benchmarks
 bench               bench/collectives/!(nccl*|mpi*|gloo*)$ bench/primitives/@(bench_step|support)
 bench_extras        bench/@(@(collectives|step)/@(mpi|gloo)|checkpoint/restart|primitives/bench_)

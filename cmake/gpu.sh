@@ -195,7 +195,7 @@ install_python() {
 if torch.version.cuda: print(*(p for p in sys.path if p.endswith("-packages")), sep="\n")' 2>/dev/null \
     >"$("$python" -c 'import site; print(site.getsitepackages()[0])')/python3.pth" || :
   say "installing what is missing of torch numpy $* into $environment"
-  "$python" -m pip install --quiet --disable-pip-version-check 'torch>=2.4' numpy "$@" ||
+  "$python" -m pip install --quiet --disable-pip-version-check 'torch>=2.7' numpy "$@" ||
     fail "pip could not install torch numpy $*"
 }
 

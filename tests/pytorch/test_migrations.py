@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """Stored states lose their placeholders when they load, and old pickles find their classes."""
 
+import json
 import pickle
 import runpy
+import zlib
 
 import numpy as np
 import pytest
@@ -11,6 +13,7 @@ import scape
 import torch
 import torch.distributed as dist
 from released_runs import FIXTURES
+from scape._state.format import read_notes
 from scape._state.local import OverwriteWarning
 from test_released_runs import Job
 
@@ -59,6 +62,32 @@ def test_rank_local_parameters_keep_the_moments_that_0_3_synced(ranks, run, coun
     name = f"90aeb4c/pytorch/{run}"
     for source in SOURCES:
         ranks(count, synced_parameters_become_rank_local, name, source, rank_local)
+
+
+def a_whole_set_is_unused():
+    def start(**options):
+        conv = torch.nn.Conv2d(3, 8, 3).to(torch.bfloat16, memory_format=torch.channels_last)
+        model = torch.nn.Sequential(conv, torch.nn.Linear(8, 40))
+        return scape.SparseAdamW(model.parameters(), model=model, density=1, **options)
+
+    saved = start()
+    for p in saved.param_groups[0]["params"]:
+        p.grad = torch.randn_like(p)
+    saved.step()
+    state, key = saved.state_dict(), f"{dist.get_rank()}-notes"
+    parts = state["state"][0]["scape"]
+    notes = read_notes(parts[key])
+    for each in notes["buckets"]:
+        del each["starts"]  # as in 0.3
+    parts[key] = torch.tensor([*zlib.compress(json.dumps(notes).encode())], dtype=torch.uint8)
+    loaded = start(rank_local=["0.*"])
+    loaded.load_state_dict(state)
+    got, want = (each.adamw_state_dict()["state"] for each in (loaded, saved))
+    torch.testing.assert_close(got, want, rtol=0, atol=0)
+
+
+def test_rank_local_parameters_may_have_their_own_dtype_and_memory_format(ranks):
+    ranks(2, a_whole_set_is_unused)
 
 
 def other_shape():

@@ -90,8 +90,10 @@ void check_against_dense_memory(Ranks& ranks, sparse_optimizer_options o, int na
   };
   auto const expected = run(reference), got = run(small);
   CHECK(got.first == expected.first);
-  CHECK(same_bits(got.second, expected.second));
   CHECK(same_bits(small.read(), reference.read()));
+  // A file's header says whether the run has a warm-up, so let one optimizer write both states.
+  small.load(expected.second, reference.read());
+  CHECK(same_bits(got.second, small.saved()));
 }
 
 TEST_CASE_TEMPLATE("a flush and denser loaded masks give the same bits in less memory", Backend,

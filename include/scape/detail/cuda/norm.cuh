@@ -5,6 +5,7 @@
 //! Gradient norms on a stream. See host/norm.hpp, and update/norm.hpp for the order of additions.
 
 #include <algorithm>
+#include <concepts>
 #include <cstdint>
 #include <span>
 
@@ -298,8 +299,10 @@ void own_norms(caller who, cuda_context const& ctx, std::span<std::span<T const>
 //! See host/norm.hpp. Scratch memory is sized for a dense step, so a sparse step leaves some
 //! unused. The gradient sums are cached there only if they fit, so caching never needs extra
 //! memory.
-inline float const* sum_and_measure(caller who, cuda_context const& ctx, masked_shards const& shard,
-                                    measure_job const& job, arena& scratch) {
+//! It is a template so that only its callers compile its kernels.
+template <std::same_as<cuda_context> Context>
+float const* sum_and_measure(caller who, Context const& ctx, masked_shards const& shard,
+                             measure_job const& job, arena& scratch) {
   auto const tiles = cuda::tile_count(window_count(shard.length(0)));
   auto* const of_tile = scratch.take<double>(tiles).data();
   bool const keeps = job.received.ranks > 1 &&

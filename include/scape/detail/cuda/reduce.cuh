@@ -4,6 +4,7 @@
 //! @file
 //! Decodes the ranks' messages for one shard and sums them in rank order, on a stream.
 
+#include <concepts>
 #include <cstdint>
 
 #include <scape/detail/cuda/mask_index.cuh>
@@ -101,8 +102,10 @@ __global__ void __launch_bounds__(window_threads)
 
 }  // namespace cuda
 
-inline void reduce_messages(caller who, cuda_context const& ctx, masked_shards const& shard,
-                            wire format, received_messages const& received, float* sums) {
+//! It is a template so that only its callers compile its kernels.
+template <std::same_as<cuda_context> Context>
+void reduce_messages(caller who, Context const& ctx, masked_shards const& shard, wire format,
+                     received_messages const& received, float* sums) {
   auto const tiles = static_cast<unsigned>(cuda::tile_count(window_count(shard.length(0))));
   with_code(format, [&]<class Code>(Code) {
     cuda::launch(who, ctx, cuda::sum_selected<Code>, tiles, cuda::window_threads,

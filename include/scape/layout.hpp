@@ -143,8 +143,8 @@ class layout {
 
   //! Spans in ascending order, covering [0, n) without gaps or overlaps. Takes time linear in
   //! spans + shards. Throws argument_error for invalid spans or more than max_shards shards.
-  layout(std::int64_t n, int shards, std::vector<parameter_span> spans,
-         layout_options const& options = {})
+  SCAPE_NOINLINE layout(std::int64_t n, int shards, std::vector<parameter_span> spans,
+                        layout_options const& options = {})
       : size_(n),
         shards_(shards),
         scope_(options.scope),

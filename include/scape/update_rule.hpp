@@ -139,7 +139,7 @@ struct rule_scalars {
         damped(with_damping),
         idle_weight(with_damping ? detail::damped_idle_weight : 1) {}
   //! For the t-th step, from 1 on.
-  SCAPE_HOST_DEVICE void correct(std::int64_t t) noexcept {
+  SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE void correct(std::int64_t t) noexcept {
     auto const first = detail::one_minus_power(beta1, t);
     first_correction = static_cast<float>(1 / first);
     auto const second = detail::one_minus_power(beta2, t);

@@ -257,7 +257,8 @@ struct message_shape {
   bool scaled = false;
 
   message_shape() = default;
-  message_shape(wire format_of_values, std::int64_t elements_of_shard, std::int64_t values_sent)
+  SCAPE_NOINLINE message_shape(wire format_of_values, std::int64_t elements_of_shard,
+                               std::int64_t values_sent)
       : format(format_of_values), elements(elements_of_shard), values(values_sent) {
     with_code(format, [this](auto code) {
       bits = code.bits;
@@ -271,7 +272,7 @@ struct message_shape {
   [[nodiscard]] constexpr std::int64_t code_bytes() const noexcept {
     return padded((places() * bits + 7) / 8);
   }
-  [[nodiscard]] constexpr std::int64_t bytes() const noexcept {
+  [[nodiscard]] SCAPE_NOINLINE constexpr std::int64_t bytes() const noexcept {
     return values == 0 ? 0 : code_bytes() + (scaled ? padded(window_count(elements)) : 0);
   }
 

@@ -24,6 +24,17 @@ SCAPE_COLD void score_partial_row(F const& statistic, std::int64_t first, std::i
     terms[l] = l < count ? block_term(statistic(first + l), weight) : 0;
 }
 
+//! Stores the scores of the blocks in the n elements from `first` on, given their octets' `sums`.
+SCAPE_NOINLINE inline void store_block_scores(float const* SCAPE_RESTRICT sums, std::int64_t first,
+                                              std::int64_t n, int block_length,
+                                              float* SCAPE_RESTRICT scores) noexcept {
+  if (block_length == octet) {
+    std::copy_n(sums, n / octet, scores + first / octet);
+  } else {
+    add_neighbours(sums, n / (2 * octet), scores + first / (2 * octet));
+  }
+}
+
 template <class F>
 void score_block_run(F const& statistic, index_range run, int block_length, float* scores) {
   auto const weight = 1.0F / static_cast<float>(block_length);
@@ -41,11 +52,7 @@ void score_block_run(F const& statistic, index_range run, int block_length, floa
       }
       simd::sum_octets(terms, sums + row / octet);
     }
-    if (block_length == octet) {
-      std::copy_n(sums, n / octet, scores + first / octet);
-    } else {
-      add_neighbours(sums, n / (2 * octet), scores + first / (2 * octet));
-    }
+    store_block_scores(sums, first, n, block_length, scores);
   }
 }
 

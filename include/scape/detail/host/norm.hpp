@@ -158,8 +158,9 @@ void own_norms(caller who, host_context const& ctx, std::span<std::span<T const>
 //! Sums the ranks' gradient messages for this rank's shard, and writes the squared norm of the mean
 //! gradient to job.square. A backend may cache the sums in `scratch` and return them for the update
 //! to reuse. The host does not, and returns null.
-inline float const* sum_and_measure(caller, host_context const& ctx, masked_shards const& shard,
-                                    measure_job const& job, arena& scratch) {
+SCAPE_NOINLINE inline float const* sum_and_measure(caller, host_context const& ctx,
+                                                   masked_shards const& shard,
+                                                   measure_job const& job, arena& scratch) {
   if (job.square == nullptr) return nullptr;
   *job.square = 0;
   if (job.state->skipped) return nullptr;

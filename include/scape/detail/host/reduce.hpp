@@ -16,9 +16,9 @@ namespace scape::detail {
 
 //! Decodes one window of every rank's message and sums the values in rank order. Returns the sums,
 //! which are in `room`; with a single rank the result may point into its message instead.
-inline float const* sum_messages(window const& w, message_shape const& shape,
-                                 received_messages const& received,
-                                 float* SCAPE_RESTRICT room) noexcept {
+SCAPE_NOINLINE inline float const* sum_messages(window const& w, message_shape const& shape,
+                                                received_messages const& received,
+                                                float* SCAPE_RESTRICT room) noexcept {
   if (received.ranks == 1) return decode(w, shape, received.from(0), room);
   alignas(64) window_values<> rooms[2];
   auto const* const first = decode(w, shape, received.from(0), rooms[0]);
@@ -33,8 +33,9 @@ inline float const* sum_messages(window const& w, message_shape const& shape,
 
 //! Sums the ranks' messages for a single shard, and writes one value per selected element to
 //! `sums`.
-inline void reduce_messages(caller, host_context const& ctx, masked_shards const& shard,
-                            wire format, received_messages const& received, float* sums) {
+SCAPE_NOINLINE inline void reduce_messages(caller, host_context const& ctx,
+                                           masked_shards const& shard, wire format,
+                                           received_messages const& received, float* sums) {
   if (is_skipped(shard.skip)) return;
   message_shape const shape(format, shard.length(0), shard.count(0));
   windows(ctx, shard.mask, shard.length(0)).for_each_unlisted([&](window const& w) {

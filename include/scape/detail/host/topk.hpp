@@ -142,6 +142,12 @@ template <bool Shared, class F>
   }
 }
 
+//! Returns the element with n larger ones, and moves those in front of it.
+SCAPE_NOINLINE inline composite nth_largest(std::span<composite> list, std::size_t n) noexcept {
+  std::nth_element(list.data(), list.data() + n, list.data() + list.size(), std::greater<>());
+  return list[n];
+}
+
 //! One selection: k of the `length` elements of ascending ranges, 0 < k < length.
 template <score F>
 class selection {
@@ -173,8 +179,7 @@ class selection {
     auto const list = candidates_.first(static_cast<std::size_t>(listed_));
     auto threshold = order.key_of(range_.hi);  // any between the k-th and the next will do
     if (rank > 0) {
-      std::nth_element(list.begin(), list.begin() + rank - 1, list.end(), std::greater<>());
-      threshold = order.key_of(list[static_cast<std::size_t>(rank) - 1]);
+      threshold = order.key_of(nth_largest(list, static_cast<std::size_t>(rank) - 1));
     }
     for (auto const c : list.first(static_cast<std::size_t>(rank))) {
       auto const i = order.index(c);
@@ -239,11 +244,11 @@ class selection {
     }
     auto const margin = deviations * std::sqrt(m) + 3;
     auto const above = m * share - margin, within = m * share + margin;
-    auto end = list.end();
+    auto end = list.size();
     auto const of_rank = [&](double rank) {
-      auto const nth = list.begin() + static_cast<std::ptrdiff_t>(rank);
-      std::nth_element(list.begin(), nth, end, std::greater<>());
-      return *(end = nth);
+      auto const larger = list.first(end);
+      end = static_cast<std::size_t>(rank);
+      return nth_largest(larger, end);
     };
     auto const lo = within >= m ? 0 : of_rank(within);
     return {lo, above < 0 ? order.of(largest_key, 0) : of_rank(above)};

@@ -41,8 +41,9 @@ inline void store_2_bits(window const& w, std::uint8_t const* codes, std::byte* 
 
 //! Quantizes a window's values into a message. sent[i] receives the value that a receiver will
 //! decode for values[i].
-inline void encode(window const& w, float const* SCAPE_RESTRICT values, float* SCAPE_RESTRICT sent,
-                   message_shape const& shape, std::byte* message) noexcept {
+SCAPE_NOINLINE inline void encode(window const& w, float const* SCAPE_RESTRICT values,
+                                  float* SCAPE_RESTRICT sent, message_shape const& shape,
+                                  std::byte* message) noexcept {
   with_code(shape.format, [&]<class Code>(Code) {
     auto* const to = message + w.place * Code::bits / 8;
     [[maybe_unused]] auto const bytes = static_cast<std::size_t>((w.count * Code::bits + 7) / 8);
@@ -80,8 +81,9 @@ inline void encode(window const& w, float const* SCAPE_RESTRICT values, float* S
 
 //! Decodes a window's values from a message. The result points to `room`, or for float32 possibly
 //! into the message itself.
-inline float const* decode(window const& w, message_shape const& shape, std::byte const* message,
-                           float* SCAPE_RESTRICT room) noexcept {
+SCAPE_NOINLINE inline float const* decode(window const& w, message_shape const& shape,
+                                          std::byte const* message,
+                                          float* SCAPE_RESTRICT room) noexcept {
   return with_code(shape.format, [&]<class Code>(Code) -> float const* {
     auto const* const from = message + w.place * Code::bits / 8;
     [[maybe_unused]] auto const bytes = static_cast<std::size_t>(w.count * Code::bits / 8);

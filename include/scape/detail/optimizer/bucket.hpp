@@ -76,6 +76,8 @@ struct bucket {
       first[op.size + p] = first[p] + mask_words(l.shard_size(p));
     }
   }
+  SCAPE_COLD bucket(bucket&&) = default;
+  SCAPE_NOINLINE ~bucket() = default;
 
   [[nodiscard]] std::int64_t end() const noexcept { return begin + layout->size(); }
   //! The transfer exists from the start of the all-to-all until the end of the update.

@@ -46,7 +46,7 @@ class extra_memory {
 };
 
 //! Warns that the caller's memory is too small, and that scape allocates more. This is not an
-//! error, because up to release 0.5 memory that was sized for one density also served a higher one.
+//! error, so that memory that was sized for one density also serves a higher one.
 SCAPE_COLD inline void warn_of_short_memory(caller who, std::string_view kind, std::size_t bytes) {
   warn(who, concat({"the ", kind, " memory is too small for the messages at this density, so ",
                     bytes, " bytes are allocated. Call ", kind, "_bytes() with these options"}));

@@ -25,6 +25,9 @@ struct optimizer_shape {
     where = geometry_of(model(), within.part, bucket_layouts());
     if (o.damping > 0) find_matrices(o.damping, within.slice_begins);
   }
+  optimizer_shape(optimizer_shape const&) = delete;
+  optimizer_shape& operator=(optimizer_shape const&) = delete;
+  SCAPE_NOINLINE ~optimizer_shape() = default;
 
   //! The layout of the weights and gradients of the whole job.
   [[nodiscard]] scape::layout const& model() const noexcept { return model_ ? *model_ : layout; }

@@ -122,7 +122,7 @@ class damper {
     choose_substitutes(shares, substitutes_);
   }
   //! Returns a hash of what set_shares() has chosen, on which all ranks must agree in a refresh.
-  [[nodiscard]] std::uint64_t substitutes_hash() const noexcept {
+  [[nodiscard]] SCAPE_NOINLINE std::uint64_t substitutes_hash() const noexcept {
     std::uint64_t hash = 0;
     for (int rank = 0; rank < who_.size; ++rank)
       hash += hash_word(at(substitutes_[at(rank)]), rank);

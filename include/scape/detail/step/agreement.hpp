@@ -89,7 +89,7 @@ void expect_ranks_alike(caller op, typename C::context_type const& ctx, optimize
                          int{sizeof(T)} + (has_half_range<T> ? 1 : 0));
 }
 
-//! Checkpoints of earlier releases store whole master weights, but the optimizer keeps only their
+//! A migrated checkpoint may hold whole master weights, but the optimizer keeps only their
 //! difference from the model's weights. After such a load, this function subtracts the model's
 //! weights once.
 template <communicator C, class Weights>

@@ -169,18 +169,19 @@ class by_tensor {
   //! Begins the step unless it has begun, and calls f.
   template <class F>
   void within_step(F const& f) const {
-    if (s_.order.begin_adding()) {
-      // Wait until the previous step's top-k has read the residual, or has its own copy.
-      s_.in_flight() ? s_.delay->background.await_release(op_, ctx_) : s_.join(ctx_);
-      end_earlier_division(op_, ctx_, s_);
-      std::ranges::fill(in_.added, 0);
-      in_.awaited = in_.added.size();
-      in_.unreduced = topology_.batches();
-      in_.milliseconds = {};
-      in_.residual.begin_step(op_, ctx_);
-    }
+    if (s_.order.begin_adding()) begin_step();
     f();
     s_.order.end_adding();
+  }
+  SCAPE_NOINLINE void begin_step() const {
+    // Wait until the previous step's top-k has read the residual, or has its own copy.
+    s_.in_flight() ? s_.delay->background.await_release(op_, ctx_) : s_.join(ctx_);
+    end_earlier_division(op_, ctx_, s_);
+    std::ranges::fill(in_.added, 0);
+    in_.awaited = in_.added.size();
+    in_.unreduced = topology_.batches();
+    in_.milliseconds = {};
+    in_.residual.begin_step(op_, ctx_);
   }
 
   void complete(std::size_t tensor) const {

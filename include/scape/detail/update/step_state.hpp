@@ -122,7 +122,7 @@ struct add_terms {
   int stride = 1;  //!< from one rank's terms to the next one's
 
   [[nodiscard]] bool empty() const noexcept { return total == nullptr && checked == nullptr; }
-  SCAPE_HOST_DEVICE void operator()() const {
+  SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE void operator()() const {
     if (checked != nullptr) add_checks(terms + (total != nullptr ? 1 : 0));
     if (total == nullptr) return;
     double sum = 0;
@@ -140,7 +140,7 @@ struct add_terms {
       if (!checked->broken) drift.compare(theirs, r, drift.local_rank, /*leading=*/r == 0);
     }
   }
-  SCAPE_HOST_NOINLINE SCAPE_HOST_DEVICE void add_checks(double const* next) const {
+  SCAPE_HOST_DEVICE void add_checks(double const* next) const {
     if (checked->drift.is_on()) return compare_records(next);
     double nonfinite = 0, least = 0, most = 0;
     for (int r = 0; r < ranks; ++r, next += stride) {

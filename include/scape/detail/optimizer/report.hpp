@@ -15,7 +15,7 @@ namespace scape::detail {
 //! knows without waiting for the device. With buckets, the bytes of the all-to-alls and of a shared
 //! all-gather were already counted. The byte counts exclude checksums.
 template <communicator C>
-[[nodiscard]] step_report end_transfers(optimizer_state<C>& s) noexcept {
+[[nodiscard]] SCAPE_NOINLINE step_report end_transfers(optimizer_state<C>& s) noexcept {
   auto report = s.running;
   std::int64_t sent = 0;
   for (auto& b : s.buckets) {

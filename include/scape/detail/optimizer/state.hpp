@@ -299,7 +299,7 @@ struct optimizer_state : optimizer_shape {
     expect(intake != nullptr, op, "this needs options.buckets; without them, call step()");
     return *intake;
   }
-  void expect_ready(caller op, context_type const& ctx) const {
+  SCAPE_NOINLINE void expect_ready(caller op, context_type const& ctx) const {
     expect_scratch(op, ctx.scratch.size(), needed_scratch);
     scratch_lease::expect_free(op, ctx.scratch);
     order.expect_next(op, step_phase::idle);

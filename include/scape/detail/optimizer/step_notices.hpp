@@ -51,8 +51,8 @@ class step_notices {
   }
 
  private:
-  void warn_if(notice_kind kind, caller who, std::int64_t step, char const* what,
-               char const* effect) {
+  SCAPE_NOINLINE void warn_if(notice_kind kind, caller who, std::int64_t step, char const* what,
+                              char const* effect) {
     auto const peer = notices_.take(kind) - 1;
     if (peer < 0) return;
     warn(who,

@@ -20,9 +20,10 @@ namespace scape::detail {
 //! it. `weights` starts at the model's first element, `runs` is the host's view of the weights, and
 //! `step` seeds damping's stochastic rounding. Buckets must be applied in ascending order.
 template <communicator C, class Topology, class Weights>
-void apply_changes(caller op, typename C::context_type const& ctx, optimizer_state<C> const& s,
-                   Topology& topology, std::size_t first, std::size_t last, Weights const& weights,
-                   Weights const& runs, std::int64_t step) {
+SCAPE_NOINLINE void apply_changes(caller op, typename C::context_type const& ctx,
+                                  optimizer_state<C> const& s, Topology& topology,
+                                  std::size_t first, std::size_t last, Weights const& weights,
+                                  Weights const& runs, std::int64_t step) {
   auto const* const skip = &s.arrays.state->skipped;
   for (auto const& b : std::span(s.buckets).subspan(first, last - first)) {
     auto messages = b.flight.changes;

@@ -101,7 +101,7 @@ class by_tensor {
   //! Declares that all tensors with an index of at least `tensor` have had their last gradient of
   //! this step, and sends the complete buckets. `tensor` may equal the number of tensors, which
   //! only begins the step.
-  void complete_from(std::int64_t tensor, bool polls = true) const {
+  SCAPE_NOINLINE void complete_from(std::int64_t tensor, bool polls = true) const {
     if (tensor != std::ssize(in_.added)) expect_tensor(op_, model(), tensor);
     expect_open();
     within_step([&] {
@@ -219,7 +219,7 @@ class by_tensor {
   [[nodiscard]] bool can_send_from(std::int64_t element) const {
     return !s_.sends_late() && in_.unsent > 0 && s_.buckets[in_.unsent - 1].begin >= element;
   }
-  void send_what_is_complete() const {
+  SCAPE_NOINLINE void send_what_is_complete() const {
     while (can_send()) {
       if (!s_.sends_late() && !in_.has_sent() && in_.unreduced == topology_.batches())
         wait_for_mask();

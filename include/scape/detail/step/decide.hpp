@@ -15,9 +15,10 @@ namespace scape::detail {
 
 //! Starts an all-gather of equal blocks, in place. A rank without peers starts none.
 template <communicator C>
-[[nodiscard]] sealed_collective<C> gather_blocks(optimizer_state<C>& s,
-                                                 typename C::context_type const& ctx,
-                                                 std::span<std::byte> all, bool beside = false) {
+[[nodiscard]] SCAPE_NOINLINE sealed_collective<C> gather_blocks(optimizer_state<C>& s,
+                                                                typename C::context_type const& ctx,
+                                                                std::span<std::byte> all,
+                                                                bool beside = false) {
   sealed_collective started(s.who(), ctx, *s.comm, alarm_of(s.arrays.state));
   if (s.ranks() == 1) return started;
   auto& counts = byte_counts::zeroed(s.ranks()).recv;
@@ -97,8 +98,8 @@ void add_now(optimizer_state<C>& s, typename C::context_type const& ctx, add_ter
 //! Computes the step's clip factor, and decides whether to skip the step, before any weight or
 //! moment changes. `may_skip` is false if check() has already made the skip decision.
 template <communicator C>
-void decide(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
-            add_terms const& norm, bool may_skip) {
+SCAPE_NOINLINE void decide(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
+                           add_terms const& norm, bool may_skip) {
   decide_step const decision{s.arrays.state, may_skip, s.ranks(), s.options().max_norm,
                              !s.counts_last()};
   optimizer_state<C>::runtime::run(op, ctx, in_order(norm, decision));

@@ -31,8 +31,9 @@ void prepare_exchange(caller op, typename C::context_type const& ctx, optimizer_
 //! Adds `by` to the staleness of every trained coordinate in this rank's shard of the bucket. Pass
 //! 1 to count a step, and -1 to undo that. Does nothing if `*skip` is true.
 template <communicator C>
-void change_ages(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
-                 bucket<C> const& b, int by, bool const* skip) {
+SCAPE_NOINLINE void change_ages(caller op, typename C::context_type const& ctx,
+                                optimizer_state<C>& s, bucket<C> const& b, int by,
+                                bool const* skip) {
   auto* const ages = s.arrays.age.data() + b.owned_begin;
   auto const ranges = b.layout->group_ranges(s.rank());
   for (std::size_t i = 0; i < ranges.size(); ++i) {
@@ -48,8 +49,9 @@ void change_ages(caller op, typename C::context_type const& ctx, optimizer_state
 //! gradient to `square`, using the scale factors in `scalars`. If the sums of the received messages
 //! are kept, the update reuses them; otherwise it sums the messages again.
 template <communicator C>
-void finish_exchange(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
-                     bucket<C>& b, step_state const* scalars, double* square) {
+SCAPE_NOINLINE void finish_exchange(caller op, typename C::context_type const& ctx,
+                                    optimizer_state<C>& s, bucket<C>& b, step_state const* scalars,
+                                    double* square) {
   using timed = phase<typename C::context_type>;
   auto& flight = b.flight;
   {

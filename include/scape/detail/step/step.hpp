@@ -79,7 +79,7 @@ struct optimizer_step {
   }
 
   template <class Weights, class Gradient>
-  void begin(Weights const& weights, Gradient const& gradient) const {
+  SCAPE_NOINLINE void begin(Weights const& weights, Gradient const& gradient) const {
     s.expect_no_buckets(op);
     s.expect_lengths(op, weights.size(), gradient.size());
     s.expect_ready(op, ctx);
@@ -119,8 +119,8 @@ struct optimizer_step {
     return norm;
   }
   template <class Weights, class Gradient, class Then>
-  step_report const& finish(Weights const& weights, Gradient const& gradient, add_terms const& norm,
-                            Then const& after_weights) const {
+  SCAPE_NOINLINE step_report const& finish(Weights const& weights, Gradient const& gradient,
+                                           add_terms const& norm, Then const& after_weights) const {
     s.order.begin(op, step_phase::update);
     abandon_on_failure const guard{s};
     decide(op, ctx, s, norm, /*may_skip=*/false);
@@ -150,7 +150,7 @@ struct optimizer_step {
 
   //! Completes the sparse reduce-scatter of all buckets. Writes the mean gradient's squared norm
   //! and the number of ranks with a non-finite gradient to the step_state.
-  void exchange() const {
+  SCAPE_NOINLINE void exchange() const {
     tensors().finish();
     auto const sums = buckets(ctx).finish_exchanges(s.intake->scalars);
     add_now(s, ctx, topology.add_up(op, ctx, sums, share_norm{s.arrays.state}));
@@ -191,7 +191,7 @@ struct optimizer_step {
   }
   //! Selects and sends the next mask, which ends the step. Does nothing if the step has already
   //! ended. On CUDA the work runs on a separate stream if `beside` is true.
-  step_report const& select(bool beside) const {
+  SCAPE_NOINLINE step_report const& select(bool beside) const {
     if (!s.order.is_at(step_phase::select)) return s.report;
     s.order.begin(op, step_phase::select);
     beside = beside && !runtime::is_capturing(op, ctx);
@@ -241,7 +241,7 @@ struct optimizer_step {
   //! Applies the pending weight update of a delayed step or of a loaded checkpoint, and returns
   //! whether there was one.
   template <class Weights>
-  bool deliver(Weights const& weights) const {
+  SCAPE_NOINLINE bool deliver(Weights const& weights) const {
     if (!s.in_flight() && s.loaded.flight.kind == stored_flight::none) return false;
     s.await_delayed(ctx);
     s.expect_no_pieces(op);
@@ -284,7 +284,8 @@ struct optimizer_step {
 
  private:
   template <class Weights, class Gradient>
-  step_report const& run_with_buckets(Weights const& weights, Gradient const& gradient) const {
+  SCAPE_NOINLINE step_report const& run_with_buckets(Weights const& weights,
+                                                     Gradient const& gradient) const {
     s.expect_lengths(op, weights.size(), gradient.size());
     s.expect_ready(op, ctx);
     tensors().add_all(runs_of(gradient));

@@ -19,7 +19,9 @@ from pathlib import Path
 
 from lint_units import with_headers
 
-SUITE_FILE = re.compile(r"tests/(pytorch|frameworks|megatron_core|torchft|torchtitan)/test_\w+\.py")
+SUITE_FILE = re.compile(
+    r"tests/(pytorch|migrations|frameworks|megatron_core|torchft|torchtitan)/test_\w+\.py"
+)
 CODE_BLOCK = re.compile(r"^```(?:c|cpp|cmake|python|diff)\n.*?^```", re.MULTILINE | re.DOTALL)
 # The first group is code that may contain "//": a raw string, a character or a string.
 CPP_COMMENT = re.compile(r"""((?s:R"(\w*)\(.*?\)\2")|'\\?.'|"(?:\\.|[^"\\\n])*")|\s*//.*""")

@@ -3,8 +3,8 @@
 """Checks the structure of the PyTorch package from its source: check_package.py <folder scape>.
 
 1. Imports point down LAYERS and form no cycle, also in functions and under TYPE_CHECKING.
-2. Integrations import public modules, `_host`, `_torch`, `_shared` and their own modules, and use
-   no private attribute of the optimizer.
+2. Integrations import public modules, `_frameworks`, `_torch`, `_shared` and their own modules,
+   and use no private attribute of the optimizer.
 3. Only `_comm` calls torch's collectives.
 4. Only `_torch` patches torch or uses a private name of torch's. Source does not show an object's
    type, so any private name counts as torch's unless the package defines it or NOT_TORCH lists it.
@@ -23,8 +23,8 @@ from typing import Literal, NamedTuple
 
 # Lowest first, by the name after "scape.". "" is the package's own __init__.py.
 LAYERS = (
-    *("_version", "_cpu_check", "_core", "_torch", "_comm", "_model", "_engine", "_step", "_state"),
-    *("_regroup", "_optimizer", "optimizer", "amp", "checkpoint", "_check", "check", "_host"),
+    *("_version", "_cpu_check", "_core", "_torch", "_comm", "_model", "_engine", "_watch", "_step"),
+    *("_state", "_regroup", "_optimizer", "optimizer", "amp", "_check", "check", "_frameworks"),
     *("_compare", "integrations", ""),
 )
 # Integrations that may import another.
@@ -96,8 +96,12 @@ def import_fault(module: str, target: str) -> str | None:
     ours, theirs = layer_of(module), layer_of(target)
     if theirs not in LAYERS or LAYERS.index(theirs) > LAYERS.index(ours):
         return "which is in a higher layer"
-    if ours == "integrations" and theirs.startswith("_") and theirs not in ("_host", "_torch"):
-        return "which is private; ask through _host"
+    if (
+        ours == "integrations"
+        and theirs.startswith("_")
+        and theirs not in ("_frameworks", "_torch")
+    ):
+        return "which is private; ask through _frameworks"
     if ours == theirs == "integrations":
         own, other = ([*name.split("."), ""][2] for name in (module, target))
         if other not in (own, "_shared") and (own, other) not in BUILT_ON:
@@ -249,7 +253,7 @@ def faults(sources: Mapping[str, str]) -> Iterator[str]:
                 if fault := import_fault(module, target):
                     yield f"{path}:{line}: imports {target}, {fault}"
         for line, name in private_uses(tree, private) if layer == "integrations" else ():
-            yield f"{path}:{line}: uses the optimizer's private {name}; ask through _host"
+            yield f"{path}:{line}: uses the optimizer's private {name}; ask through _frameworks"
         names = {local: whole for _, whole, local in imported}
         for line, name in collectives(tree, names) if layer != "_comm" else ():
             yield f"{path}:{line}: uses {name}, which only _comm may"

@@ -19,7 +19,8 @@ table() {
   cat <<END | sed '/^#/d'
 # stage              turn  cost  patterns
 tests                0/1   1050  tests/@(primitives|optim|comm|checkpoint|gloo|mpi|headers)/ \
-                                 tests/compile_fail/check.sh tests/docs.sh tests/support/
+                                 tests/compile_fail/check.sh tests/docs.sh tests/support/ \
+                                 tests/migrations/!(*.py)$
 format               0/1     10
 layers               0/1      5
 schedule             0/1      3
@@ -32,10 +33,11 @@ tests_extras         17/24 2070  tests/consumer/ tests/optim/test_rotated \
                                  tests/mpi/@(c_trainer|killed_training|paci|train)
 c_interface          4/12   150  tests/c/ tests/@(gloo|mpi)/c_trainer tests/docs/c_interface docs/cpp/c.md
 wheel                0/1    310
-pytorch              0/4   1000  tests/pytorch/
+pytorch              0/4    920  tests/pytorch/
 pytorch_gpu          4/6    450
 pytorch_nvidia       0/6    240
 changed_cases        0/1      0  tests/@(frameworks|megatron_core|torchft|torchtitan)/test_
+migrations           0/4     80  tests/migrations/*.py tests/pytorch/released_runs
 frameworks           1/6    320  tests/frameworks/!(test_*)$ README.md docs/pytorch/ docs/delay \
                                  docs/combinations
 megatron             3/4     60  tests/megatron_core/!(test_*)$ docs/combinations \
@@ -44,6 +46,7 @@ torchft              3/4    100  tests/torchft/!(test_*)$ docs/pytorch/member
 soak                 3/6    200  tests/torchft/@(soak_|test_soak|namespaces)
 torchtitan           3/4     90  tests/torchtitan/!(test_*)$ docs/combinations \
                                  tests/fixtures/*/torchtitan/ tests/pytorch/released_runs
+migrations_gpu       4/6     40
 frameworks_gpu       2/8    140
 megatron_gpu         4/8    110
 torchft_gpu          5/8     40

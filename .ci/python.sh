@@ -3,7 +3,7 @@
 # Read by .ci/run. The stages of the package for PyTorch, in a virtual environment of their own.
 : "${jobs:?}" "${turn:?}" "${whole:?}"
 env=$PWD/build/pytorch_env
-suites=(pytorch frameworks megatron_core torchft torchtitan)
+suites=(pytorch migrations frameworks megatron_core torchft torchtitan)
 
 has_python_3_12() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 12))'; }
 pip_install() { "$env/bin/pip" install --quiet --no-compile "$@"; }
@@ -41,8 +41,8 @@ needs_suite() {
   fi
   # Each list of requirements builds on those before it.
   local suite options=()
-  [ "$1" != pytorch ] || return 0
-  for suite in "${suites[@]:1}"; do
+  [ -f "tests/$1/requirements.txt" ] || return 0
+  for suite in "${suites[@]:2}"; do
     [ "$suite" != megatron_core ] || has_python_3_12 "$env/bin/python" || continue
     [ "$suite" != torchtitan ] || options=(--no-deps)
     pip_install "${options[@]}" -r "tests/$suite/requirements.txt" || exit
@@ -88,6 +88,7 @@ on_cpus() {
 }
 
 pytorch() { on_cpus pytorch 'not slow'; }
+migrations() { on_cpus migrations ''; }
 frameworks() { on_cpus frameworks 'not slow'; }
 megatron() { on_cpus megatron_core 'not slow'; }
 torchft() { on_cpus torchft 'not slow' --ignore=tests/torchft/test_soak.py; }
@@ -161,6 +162,7 @@ on_gpus() {
 }
 
 pytorch_gpu() { on_gpus pytorch 24; }
+migrations_gpu() { on_gpus migrations 12; }
 frameworks_gpu() { on_gpus frameworks 12; }
 megatron_gpu() { on_gpus megatron_core 12; }
 torchft_gpu() { on_gpus torchft 6; }

@@ -11,7 +11,8 @@ source_table() {
 tests               $h/!(*nccl*|*cuda*).hpp$
 tests               $d/comm/gloo/ examples/two_sites/!(*.cu)$
 tests_extras        $h/optim/rotated_adam
-asan                $d/@(checkpoint|host|mask|message)/ $h/@(checkpoint|workspace)
+asan                $d/@(checkpoint|host)/ $h/@(checkpoint|workspace) \
+                    $d/arithmetic/@(block_|mask|message_set|outliers|replica|residual|topk_key)
 tsan                $h/@(comm/threads|context/host) $d/@(comm/threads/|host/background|base/comm_lock)
 mpich_extras        $h/@(comm|hierarchy)/mpi $d/comm/mpi/
 arm                 $d/host/@(simd|damping_tiles|stochastic_rounding)
@@ -19,12 +20,12 @@ arm_sve             $h/@(config|update_rule|optim/adam) $d/host/update
 c_interface         $c
 cuda_c_interface    $c
 cuda_headers        $h/scape.cuh
-cuda_kernels        $h/@(packed_bitmask|partitioned_topk_mask|bitmask/) $d/mask/topk_key \
-                    $d/cuda/@(topk|tuning/|bitmask_ops|block_scores|range_table|launch|vector)
-cuda_optimizer      $d/@(cuda|optimizer|step|update)/ $h/optim/@(sparse|make)_optimizer
+cuda_kernels        $h/@(packed_bitmask|partitioned_topk_mask|bitmask/) $d/arithmetic/topk_key \
+                    $d/cuda/@(*topk|tuning/|packed_bitmask|block_scores|range_table|launch|vector)
+cuda_optimizer      $d/@(arithmetic|cuda|optimizer|step)/ $h/optim/@(sparse|make)_optimizer
 cuda_processes      $h/@(comm|hierarchy)/nccl $d/comm/@(nccl/|sealed) $d/regroup/
-cuda_steps          $d/cuda/!(topk*|tuning/*|bitmask_ops*)$ $h/@(context/cuda|hierarchy|regroup) \
-                    $d/@(collective|geometry|message|optimizer|primitives|regroup|step|update)/ \
+cuda_steps          $d/cuda/!(*topk*|tuning/*|packed_bitmask*)$ $h/@(context/cuda|hierarchy|regroup) \
+                    $d/@(arithmetic|geometry|optimizer|primitives|regroup|step)/ \
                     $h/@(direction_damping|global_mask|lagged_mask|single_buffer|sparse_|synchronize) \
                     $h/optim/@(sparse|hierarchical|make)_optimizer $d/comm/sealed $d/base/seal
 cuda_communicator   $h/@(comm/nccl|hierarchy/nccl|context/cuda) $d/comm/!(gloo/*|mpi/*|threads/*)$
@@ -33,10 +34,11 @@ cuda_sites_extras   $d/c/backend_staged examples/two_sites/*.cu
 # The PyTorch package
 pytorch             $p/!(integrations/*)$ $d/@(embedding|checkpoint/|optimizer/|step/) \
                     examples/pytorch/@(cpp/|time_steps|traffic|train)
-pytorch_gpu         $p/@(_comm|_engine|_step)/ $d/embedding examples/pytorch/cpp/
+pytorch_gpu         $p/@(_comm|_engine|_step|_watch)/ $d/embedding examples/pytorch/cpp/
 pytorch_nvidia      $p/@(_comm/|_torch/c10d|_step/replica|_optimizer/regrouper)
+migrations          $p/@(_state|_model)/ $d/checkpoint/ examples/pytorch/@(cpp|paci)/
 frameworks          $i/!(megatron*|torchft*|torchtitan*)$ examples/pytorch/@(paci|finetune) \
-                    $p/@(_state/|_torch/|amp|checkpoint|optimizer) $h/optim/rotated_adam \
+                    $p/@(_state/|_torch/|amp|optimizer) $h/optim/rotated_adam \
                     $p/_optimizer/@(checkpointer|step_hooks|training) $p/_compare/
 megatron            $i/@(megatron|_shared) $p/@(_state|_model)/ examples/pytorch/megatron bench/paper/
 torchtitan          $i/@(torchtitan|torchft|_shared) $p/@(_state|_model)/

@@ -16,7 +16,7 @@ function(scape_write_doxyfile)
   # These also define public types, such as nccl_options. Namespace detail stays hidden.
   list(APPEND api_headers detail/comm/mpi/engine.hpp detail/comm/mpi/support.hpp
        detail/comm/nccl/options.hpp detail/comm/nccl/support.hpp
-       detail/comm/threads/thread_blame.hpp detail/mask/topk_key.hpp)
+       detail/comm/threads/thread_blame.hpp detail/arithmetic/topk_key.hpp)
   list(TRANSFORM api_headers REPLACE "(.+)" "\"${root}/\\1\"")
   list(JOIN api_headers " \\\n  " api_headers)
   configure_file(${CMAKE_CURRENT_LIST_DIR}/Doxyfile.in ${PROJECT_BINARY_DIR}/Doxyfile @ONLY)

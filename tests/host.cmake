@@ -33,7 +33,7 @@ if(NOT (SCAPE_TEST_ALL AND TARGET scape_eigen))
   set(skipped test_rotated_adam)
 endif()
 
-scape_add_test_folder(tests_core "primitives;optim;checkpoint;comm"
+scape_add_test_folder(tests_core "primitives;optim;checkpoint;migrations;comm"
                       ONLY ${sanitized} ALONE ${alone} SKIP ${skipped}
                       LIBRARIES scape_doctest_main scape_host_test)
 foreach(name IN LISTS names)
@@ -44,7 +44,7 @@ foreach(name IN LISTS names)
   endif()
 endforeach()
 
-add_test(NAME fixtures COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/checkpoint/fixtures.sh)
+add_test(NAME fixtures COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/migrations/fixtures.sh)
 set_tests_properties(fixtures PROPERTIES LABELS unit)
 
 target_compile_options(test_fast_math PRIVATE -ffast-math)

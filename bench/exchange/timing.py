@@ -12,9 +12,9 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 from scape._check.transfers import all_to_all, connections_of
-from scape._comm import sockets
 from scape._comm.communicator import Communicator
-from scape._comm.priming import prime
+from scape._comm.host import sockets
+from scape._comm.host.priming import prime
 
 from ..step import launcher
 from ..step.table import print_rows

@@ -17,7 +17,7 @@
 #include <string>
 #include <vector>
 
-#include <scape/detail/update/score.hpp>
+#include <scape/detail/arithmetic/score.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/partitioned_topk_mask.hpp>
 

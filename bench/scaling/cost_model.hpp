@@ -10,10 +10,10 @@
 #include <limits>
 
 #include <scape/config.hpp>
-#include <scape/detail/collective/chunked_exchange.hpp>
-#include <scape/detail/collective/transfer_buffers.hpp>
-#include <scape/detail/mask/block_mask.hpp>
-#include <scape/detail/mask/mask_code.hpp>
+#include <scape/detail/arithmetic/block_mask.hpp>
+#include <scape/detail/arithmetic/mask_code.hpp>
+#include <scape/detail/primitives/chunked_exchange.hpp>
+#include <scape/detail/primitives/transfer_buffers.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>
 

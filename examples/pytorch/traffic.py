@@ -66,7 +66,7 @@ def _bytes(value: Any) -> int:
 
 
 def _posted_ahead() -> int:
-    module = sys.modules.get("scape._comm.mailbox")
+    module = sys.modules.get("scape._comm.host.mailbox")
     return 0 if module is None else int(module.Mailbox.received)
 
 

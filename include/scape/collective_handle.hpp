@@ -7,7 +7,7 @@
 #include <utility>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/collective/checked_transfer.hpp>
+#include <scape/detail/primitives/checked_transfer.hpp>
 
 namespace scape {
 

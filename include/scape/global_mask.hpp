@@ -14,10 +14,10 @@
 #include <span>
 
 #include <scape/concepts.hpp>
+#include <scape/detail/arithmetic/masked_shards.hpp>
+#include <scape/detail/arithmetic/replica.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/runtime.hpp>
-#include <scape/detail/mask/masked_shards.hpp>
-#include <scape/detail/message/replica.hpp>
 #include <scape/layout.hpp>
 #include <scape/packed_bitmask.hpp>
 

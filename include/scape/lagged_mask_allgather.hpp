@@ -15,6 +15,8 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
+#include <scape/detail/arithmetic/block_mask.hpp>
+#include <scape/detail/arithmetic/mask_code.hpp>
 #include <scape/detail/base/overlap.hpp>
 #include <scape/detail/base/scratch_lease.hpp>
 #include <scape/detail/base/seal.hpp>
@@ -22,8 +24,6 @@
 #include <scape/detail/host/mask_codec.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/runtime.hpp>
-#include <scape/detail/mask/block_mask.hpp>
-#include <scape/detail/mask/mask_code.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 #include <scape/limits.hpp>

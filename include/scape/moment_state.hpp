@@ -8,9 +8,9 @@
 #include <initializer_list>
 #include <span>
 
+#include <scape/detail/arithmetic/masked_shards.hpp>
 #include <scape/detail/base/backend.hpp>
 #include <scape/detail/base/overlap.hpp>
-#include <scape/detail/mask/masked_shards.hpp>
 #include <scape/error.hpp>
 
 namespace scape {

@@ -20,8 +20,8 @@
 #include <type_traits>
 
 #include <scape/context/cuda.hpp>
-#include <scape/detail/cuda/bitmask_ops.cuh>
 #include <scape/detail/cuda/launch.cuh>
+#include <scape/detail/cuda/packed_bitmask.cuh>
 #include <scape/detail/cuda/windows.cuh>
 #include <scape/packed_bitmask.hpp>
 

@@ -28,9 +28,9 @@
 #include <scape/bitmask/view.hpp>
 #include <scape/config.hpp>
 #include <scape/context/host.hpp>
+#include <scape/detail/arithmetic/mask_ranges.hpp>
 #include <scape/detail/base/overlap.hpp>
 #include <scape/detail/host/windows.hpp>
-#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/error.hpp>
 
 namespace scape {

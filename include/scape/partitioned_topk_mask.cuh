@@ -16,9 +16,9 @@
 #include <scape/context/cuda.hpp>
 #include <scape/detail/cuda/block_scores.cuh>
 #include <scape/detail/cuda/launch.cuh>
+#include <scape/detail/cuda/partitioned_topk_mask.cuh>
 #include <scape/detail/cuda/range_table.cuh>
 #include <scape/detail/cuda/runtime.cuh>
-#include <scape/detail/cuda/topk.cuh>
 #include <scape/partitioned_topk_mask.hpp>
 
 namespace scape {

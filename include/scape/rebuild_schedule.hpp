@@ -14,10 +14,10 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
+#include <scape/detail/arithmetic/score.hpp>
+#include <scape/detail/arithmetic/step_state.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/runtime.hpp>
-#include <scape/detail/update/score.hpp>
-#include <scape/detail/update/step_state.hpp>
 #include <scape/layout.hpp>
 #include <scape/moment_state.hpp>
 #include <scape/update_rule.hpp>

@@ -9,7 +9,7 @@
 #include <span>
 
 #include <scape/concepts.hpp>
-#include <scape/detail/primitives/rebuild.hpp>
+#include <scape/detail/primitives/single_buffer_moment_rebuild.hpp>
 #include <scape/float16.hpp>
 #include <scape/moment_state.hpp>
 #include <scape/rebuild_schedule.hpp>

@@ -10,7 +10,7 @@
 #include <functional>
 #include <span>
 
-#include <scape/detail/primitives/gathering.hpp>
+#include <scape/detail/primitives/sparse_all_gather.hpp>
 #include <scape/sparse_reduce_scatter.hpp>
 
 namespace scape {

@@ -22,7 +22,7 @@
 
 #include <scape/collective_handle.hpp>
 #include <scape/concepts.hpp>
-#include <scape/detail/primitives/reduction.hpp>
+#include <scape/detail/primitives/sparse_reduce_scatter.hpp>
 #include <scape/float16.hpp>
 #include <scape/span.hpp>
 

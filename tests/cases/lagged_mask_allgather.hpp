@@ -18,8 +18,8 @@
 
 #include <scape/concepts.hpp>
 #include <scape/config.hpp>
+#include <scape/detail/arithmetic/mask_ranges.hpp>
 #include <scape/detail/base/backend.hpp>
-#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/error.hpp>
 #include <scape/lagged_mask_allgather.hpp>
 #include <scape/layout.hpp>

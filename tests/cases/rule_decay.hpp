@@ -8,8 +8,8 @@
 
 #include <cstdint>
 
+#include <scape/detail/arithmetic/rule_decay.hpp>
 #include <scape/detail/host/runtime.hpp>
-#include <scape/detail/update/rule_decay.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
 #include <scape/optim/published_adams.hpp>

@@ -10,7 +10,7 @@ import transformers
 import workload as w
 from lightning.pytorch.callbacks import EMAWeightAveraging, StochasticWeightAveraging
 from safetensors.torch import load_file
-from scape import _host
+from scape import _frameworks
 from scape.integrations.accelerate import Accelerator
 from scape.integrations.trainer import Trainer
 from scripts import training_arguments
@@ -69,7 +69,7 @@ def under_trainer(folder):
     trainer.remove_callback(transformers.PrinterCallback)
     assert trainer.train().global_step == 4
     (best := Regression()).load_state_dict(load_file(folder / "checkpoint-2/model.safetensors"))
-    assert same(trainer.model, best) and not _host.in_flight(trainer.optimizer.optimizer)
+    assert same(trainer.model, best) and not _frameworks.in_flight(trainer.optimizer.optimizer)
 
 
 def under_accelerate(_):

@@ -21,11 +21,14 @@ LAYERS = {
     "synchronize",
     "communicators": "comm/gloo comm/host_staged comm/mpi comm/nccl comm/self comm/threads "
     "comm/typed_operations detail/comm/* gather agreement network_cost hierarchy hierarchy/*",
-    "masks": "detail/mask/*",
-    "messages": "detail/message/*",
-    "update": "detail/update/*",
+    "masks": "detail/arithmetic/block_* detail/arithmetic/mask* detail/arithmetic/topk_key "
+    "detail/arithmetic/verdict",
+    "messages": "detail/arithmetic/message_set detail/arithmetic/outliers "
+    "detail/arithmetic/replica detail/arithmetic/residual",
+    "update": "detail/arithmetic/*",
     "passes": "detail/host/* detail/cuda/*",
-    "collectives": "detail/collective/*",
+    "collectives": "detail/primitives/*transfer* detail/primitives/chunked_exchange "
+    "detail/primitives/collective_checks detail/primitives/trailer",
     "primitives": "packed_bitmask bitmask/* global_mask partitioned_topk_mask sparse_* "
     "moment_state lagged_mask_allgather collective_handle rebuild_schedule single_buffer_* "
     "direction_damping detail/primitives/*",

@@ -10,11 +10,11 @@
 #include <span>
 #include <vector>
 
+#include <scape/detail/arithmetic/block_mask.hpp>
 #include <scape/detail/host/mask_codec.hpp>
 #include <scape/detail/host/simd.hpp>
 #include <scape/detail/host/sparse_residual.hpp>
 #include <scape/detail/host/windows.hpp>
-#include <scape/detail/mask/block_mask.hpp>
 #include <scape/float16.hpp>
 #include <scape/partitioned_topk_mask.hpp>
 

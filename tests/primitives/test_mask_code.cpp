@@ -7,8 +7,8 @@
 #include <span>
 #include <vector>
 
+#include <scape/detail/arithmetic/mask_code.hpp>
 #include <scape/detail/host/mask_codec.hpp>
-#include <scape/detail/mask/mask_code.hpp>
 
 #include "support/raises.hpp"
 #include "support/rank_data.hpp"

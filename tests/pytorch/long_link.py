@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Makes scape treat fast local connections as a long link, so that small models use stripes."""
 
-from scape._comm import dense_copy, mailbox, priming, tcp
+from scape._comm import dense_copy
+from scape._comm.host import mailbox, priming, tcp
 
 ROUND_TRIP = 0.1
 

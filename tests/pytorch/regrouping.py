@@ -20,7 +20,8 @@ import scape
 import torch
 import torch.distributed as dist
 from collective_log import COLLECTIVES
-from scape._comm import communicator, mailbox, standalone
+from scape._comm import communicator, standalone
+from scape._comm.host import mailbox
 from scape._comm.transport import HOST
 from torch import nn
 

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 
 import torch.distributed as dist
-from scape._comm import sockets
+from scape._comm.host import sockets
 from scape.optimizer import SparseOptimizer
 
 

@@ -19,7 +19,7 @@ from scape._check import (
 )
 from scape._check.memory import RESIDUALS, Budget, Need, warm_up_bytes
 from scape._check.prediction import RECIPE, SLOW_LINKS, Cost, Curve, Format, Passes, Transport
-from scape._comm import tcp
+from scape._comm.host import tcp
 
 
 def link(rate, trip):

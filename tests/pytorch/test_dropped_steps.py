@@ -22,7 +22,7 @@ from reference import (
     train,
 )
 from regrouping import Member
-from scape import _host
+from scape import _frameworks
 from scape._step.drop import MOST_IN_A_ROW
 from test_overlap_scripts import OVERLAP, deep, fail, fail_unseen, plain_loss
 
@@ -188,7 +188,7 @@ def between_steps():
 def in_every_step():
     model = deep()
     optimizer = ours(model, SPARSE, **OVERLAP)
-    norm = _host.NormEstimate(optimizer, of_freed=True)
+    norm = _frameworks.NormEstimate(optimizer, of_freed=True)
     for step in range(1, MOST_IN_A_ROW + 1):
         (plain_loss(model, 9) * torch.inf).backward()
         optimizer.zero_grad()
@@ -223,7 +223,7 @@ def after_a_regroup():
     fail(model)
     optimizer.zero_grad()
     member.train(2)
-    assert _host.calls(optimizer) == 4 and optimizer.report()["skipped_steps"] == 1
+    assert _frameworks.calls(optimizer) == 4 and optimizer.report()["skipped_steps"] == 1
     engine, before = optimizer._replica.parameter_sets[0].engine, flat(model)
     dist.barrier()
     failing = mock.patch.object(engine, "add_gradients", side_effect=torch.OutOfMemoryError)

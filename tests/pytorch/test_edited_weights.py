@@ -135,7 +135,7 @@ def constraints():
 
 
 def after_a_calm_start():
-    with mock.patch("scape._engine.constraint_watch.CALM_STEPS", 3), one_warning(SWITCH):
+    with mock.patch("scape._watch.constraint_watch.CALM_STEPS", 3), one_warning(SWITCH):
         run(model := mlp(), ours(model, DAMPED), 40, mask, range(10, 40))
 
 

@@ -9,9 +9,9 @@ import torch
 import torch.distributed as dist
 from reference import SPARSE
 from regrouping import Member
-from scape import _host
+from scape import _frameworks
 from scape._comm.communicator import Communicator
-from scape._step.finite import FiniteBroadcast, FiniteCheck
+from scape._watch.finite import FiniteBroadcast, FiniteCheck
 
 DTYPES = torch.float32, torch.bfloat16, torch.float16, torch.float64
 
@@ -56,11 +56,11 @@ def test_the_check_reads_each_element_and_no_other(ranks):
 
 def guards_weights():
     member = Member(SPARSE)
-    _host.watch_health(member.optimizer, 1)
+    _frameworks.watch_health(member.optimizer, 1)
     weight = member.model[0].weight
     weight.data = weight.data.T.contiguous().T
     request = weight.new_zeros(1, dtype=torch.uint8)
-    nonfinite, health = request.double(), _host.health(member.optimizer)
+    nonfinite, health = request.double(), _frameworks.health(member.optimizer)
 
     def guard():
         health.request_change(member.optimizer._replica, request)

@@ -16,9 +16,9 @@ import torch
 import torch.distributed as dist
 from collective_log import logged
 from reference import SPARSE, mlp, ours, train
-from scape._comm import mailbox
 from scape._comm.communicator import Communicator
-from scape._comm.further_connections import open_backends
+from scape._comm.host import mailbox
+from scape._comm.host.further_connections import open_backends
 from torch.multiprocessing.reductions import StorageWeakRef
 
 pytestmark = pytest.mark.gloo_only("NCCL has no mailbox")

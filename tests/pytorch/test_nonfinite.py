@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from reference import DENSE, SPARSE, equal_on_all_ranks, flat, loss, mlp, scape_warnings
 from regrouping import Member, everyone, fails
-from scape import _host
+from scape import _frameworks
 from torch import nn
 
 ALL = [0, 1, 2]
@@ -38,7 +38,7 @@ class Spare(nn.Sequential):
 def started(options, watched=False):
     member = Member({**SPARSE, **options}, Spare)
     if watched:
-        _host.watch_health(member.optimizer, 1)
+        _frameworks.watch_health(member.optimizer, 1)
     member.regroup(range(dist.get_world_size()))
     member.train(2)
     member.optimizer.deliver()
@@ -61,7 +61,9 @@ def repairs():
         for tensor in (*member.model.parameters(), member.model.seen) if rank == victim else ():
             tensor.data.view(-1)[::50] = value
         with pytest.warns(UserWarning, match=f"rank {victim} {text}"):
-            result = _host.regroup(member.optimizer, member.connect(ALL), leaves and rank == victim)
+            result = _frameworks.regroup(
+                member.optimizer, member.connect(ALL), leaves and rank == victim
+            )
         assert result.lost == [] and result.leader != victim
         assert member.weights() == weights
         member.compare(result.members, moments)
@@ -114,7 +116,7 @@ def until_change(member, most, factor=1.0, scaler=None):
         scaler.step(member.optimizer)
         scaler.update()
         member.optimizer.zero_grad()
-        if _host.change_agreed(member.optimizer):
+        if _frameworks.change_agreed(member.optimizer):
             return count
     member.optimizer.deliver()
     return None
@@ -124,7 +126,7 @@ def hidden_damage(options):
     member, is_victim = started(options, watched=True), dist.get_rank() == 0
     weights = flat(member.model)
     for turn, tensor in enumerate(["spare", "master weights", "spare", "spare"]):
-        assert not _host.health(member.optimizer).dropped
+        assert not _frameworks.health(member.optimizer).dropped
         if turn == 1:
             assert until_change(member, 1) is None
             weights, _ = flat(member.model), member.moments()
@@ -139,7 +141,7 @@ def hidden_damage(options):
         with scape_warnings():
             member.regroup([0, 1])
         assert torch.equal(flat(member.model), weights)
-    assert ("3 times" in _host.health(member.optimizer).dropped) == is_victim
+    assert ("3 times" in _frameworks.health(member.optimizer).dropped) == is_victim
 
 
 @pytest.mark.parametrize("mode", SAMPLED)
@@ -173,7 +175,9 @@ def damaged_buffer():
         member.model.seen[1] = math.nan
     with pytest.warns(UserWarning, match="rank 0 has an Inf or a NaN in the buffers 'seen',"):
         member.train(2)
-    _host.repeat_from(member.optimizer, _host.calls(member.optimizer) - 1, (False, False))
+    _frameworks.repeat_from(
+        member.optimizer, _frameworks.calls(member.optimizer) - 1, (False, False)
+    )
     member.train(1)
     assert equal_on_all_ranks(member.model.seen[2:])
     assert everyone(bool(member.model.seen.isfinite().all())) == [False, True]
@@ -185,11 +189,11 @@ def test_the_broadcast_of_buffers_leaves_a_nan_out(ranks):
 
 def sick_gradient(options):
     member, is_victim = started(options, watched=True), dist.get_rank() == 0
-    health, factor = _host.health(member.optimizer), math.nan if is_victim else 1.0
+    health, factor = _frameworks.health(member.optimizer), math.nan if is_victim else 1.0
     assert until_change(member, 4, factor) is None and until_change(member, 2) is None
     assert until_change(member, 10, factor)
     assert bool(health.dropped) == is_victim and not health.hopeless
-    result = _host.regroup(member.optimizer, member.connect([0, 1]), is_victim)
+    result = _frameworks.regroup(member.optimizer, member.connect([0, 1]), is_victim)
     assert [*result.notes] == [0] and result.lost == []
     if not is_victim:
         assert until_change(member, 28, math.nan) >= 24 and "all replicas" in health.hopeless
@@ -214,7 +218,9 @@ def overflows(options):
     member.model[0].bias.register_hook(lambda gradient: gradient / (not is_victim))
     scale = scaler.get_scale()
     assert until_change(member, 14 * spread, 1, scaler)
-    assert _host.regroup(member.optimizer, member.connect([0, 1]), is_victim).loss_scale == scale
+    assert (
+        _frameworks.regroup(member.optimizer, member.connect([0, 1]), is_victim).loss_scale == scale
+    )
 
 
 @pytest.mark.gloo_only("many steps")

@@ -31,7 +31,7 @@ from reference import (
 def warn_at_once():
     """On a GPU, differing options are reported by the next audit; test_gpu.py covers that."""
     if machine.on_gpu():
-        scape._step.audit.PERIOD = 1
+        scape._watch.audit.PERIOD = 1
 
 
 def groups(model, **first):

@@ -14,7 +14,8 @@ import scape
 import torch
 import torch.distributed as dist
 from reference import equal_on_all_ranks, mlp, ours, train
-from scape._comm import collectives, mailbox, plain
+from scape._comm import collectives, plain
+from scape._comm.host import mailbox
 from scape._comm.journal import Started
 from scape._state.geometry import Layout
 from scape._step.life_cycle import Status
@@ -39,8 +40,8 @@ def test_values_keep_their_types():
     "node",
     [
         ["record", "builtins", "print", []],
-        ["record", "scape._comm.tcp", "Path", ["a"]],
-        ["record", "scape._comm.tcp", "host_settings", []],
+        ["record", "scape._comm.host.tcp", "Path", ["a"]],
+        ["record", "scape._comm.host.tcp", "host_settings", []],
         ["record", "scape._comm.lifeline", "Lifeline", []],
         ["record", "scape._comm.journal", "Started", [1]],
         ["record", "this", "s", []],

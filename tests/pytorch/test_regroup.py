@@ -20,7 +20,7 @@ import torch.distributed as dist
 from manual_blocks import manual_blocks
 from reference import DENSE, SPARSE, flat, loss, mlp, ours
 from regrouping import Member, connect, fails
-from scape import _host
+from scape import _frameworks
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
@@ -125,7 +125,7 @@ def inherits() -> None:
         member.model[0].bias.requires_grad_(False)
         member.train(2)
         member.model[0].bias.requires_grad_(True)
-    result = _host.regroup(optimizer, member.connect([0, 1, 2]))
+    result = _frameworks.regroup(optimizer, member.connect([0, 1, 2]))
     assert result[:4] == (5, [], 1, [0, 1, 2]) and result.received_bytes > 0
     assert (result.rank, result.size) == (dist.get_rank(), 3)
     assert optimizer.param_groups is groups and groups[0] is group
@@ -233,7 +233,7 @@ def refusals() -> None:
             with pytest.raises(ValueError, match=f"refuses rank 0: .*{text}"):
                 optimizer.regroup(connect([0, 1, 2]))
             assert torch.equal(flat(optimizer.param_groups[0]["params"]), weights)
-            assert not _host.failed(optimizer)
+            assert not _frameworks.failed(optimizer)
         else:
             step = member.step
             with pytest.warns(UserWarning, match=f"goes on without rank 0: .*{text}"):
@@ -254,10 +254,10 @@ def refusals() -> None:
     group = connect([0, 1, 2])
     if rank == 0:
         with pytest.raises(ValueError, match="the name of the run is b, which differs from a"):
-            _host.regroup(member.optimizer, group, run="b")
+            _frameworks.regroup(member.optimizer, group, run="b")
     else:
         with pytest.warns(UserWarning, match="the name of the run"):
-            assert _host.regroup(member.optimizer, group, run="a").members == [1, 2]
+            assert _frameworks.regroup(member.optimizer, group, run="a").members == [1, 2]
 
 
 @pytest.mark.gloo_only("decided on the host")
@@ -289,7 +289,7 @@ def refusals_of_replicas() -> None:
     optimizer = ours(model, SPARSE, process_group=between)
     with pytest.raises(ValueError, match="leave differs between the ranks of its replica"):
         optimizer.regroup(between, leave=rank % 2 == 0)
-    _host.interrupt(optimizer)
+    _frameworks.interrupt(optimizer)
     with pytest.raises(RuntimeError, match="needs one call of regroup before its first step"):
         optimizer.regroup(between)
 
@@ -304,10 +304,12 @@ def agrees(options: dict[str, Any]) -> list[bool]:
     options = {**SPARSE, "split": {within: "*"}, **options}
     member, answers = Member(options, width=2, shard=lambda model: None), []
     member.regroup([0, 1])
-    _host.watch_membership(member.optimizer, lambda: dist.get_rank() == 3 and member.step == 2)
+    _frameworks.watch_membership(
+        member.optimizer, lambda: dist.get_rank() == 3 and member.step == 2
+    )
     for _ in range(5):
         member.train(1)
-        answers.append(_host.change_agreed(member.optimizer))
+        answers.append(_frameworks.change_agreed(member.optimizer))
     member.optimizer.deliver()
     return answers
 
@@ -354,7 +356,7 @@ def leaks(options: dict[str, Any], rounds: int) -> None:
 
 @pytest.mark.parametrize("swallows", [False, True])
 def test_a_handled_error_keeps_no_frame_alive(swallows):
-    @_host.handler
+    @_frameworks.handler
     def handled():
         try:
             yield

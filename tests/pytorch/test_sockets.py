@@ -12,8 +12,9 @@ import pytest
 import torch
 import torch.distributed as dist
 from reference import mlp, ours, train
-from scape._comm import collectives, priming, rendezvous, sockets, standalone, tcp
+from scape._comm import collectives, standalone
 from scape._comm.communicator import Communicator, PeerError
+from scape._comm.host import priming, rendezvous, sockets, tcp
 from scape._torch import c10d
 
 HOST, LONG = "127.0.0.1", timedelta(minutes=10)

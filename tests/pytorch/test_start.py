@@ -13,7 +13,7 @@ from collective_log import logged
 from reference import SPARSE, mlp, ours, train
 from scape import _core
 from scape._comm import topology
-from scape._comm.mailbox import mailbox_of
+from scape._comm.host.mailbox import mailbox_of
 from scape._engine import engine
 
 

@@ -18,9 +18,9 @@ import regrouping
 import torch
 import torch.distributed as dist
 from regrouping import Member, fails
-from scape._comm import priming, sockets
 from scape._comm.communicator import Communicator
-from scape._comm.mailbox import mailbox_of
+from scape._comm.host import priming, sockets
+from scape._comm.host.mailbox import mailbox_of
 from scape._comm.transport import HOST
 from scape._torch import c10d
 

@@ -13,7 +13,8 @@ import scape
 import torch
 import torch.distributed as dist
 from collective_log import logged
-from scape._comm import communicator, mailbox
+from scape._comm import communicator
+from scape._comm.host import mailbox
 from torch import nn
 
 pytestmark = pytest.mark.gloo_only("NCCL has no mailbox")

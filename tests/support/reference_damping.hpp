@@ -16,7 +16,7 @@
 #include <utility>
 #include <vector>
 
-#include <scape/detail/update/accumulate.hpp>
+#include <scape/detail/arithmetic/accumulate.hpp>
 
 namespace scape::testing {
 

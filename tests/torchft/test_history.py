@@ -12,7 +12,7 @@ import scape
 import torch
 import torch.distributed as dist
 from fleet import loss_of, network, weights_of
-from scape import _host
+from scape import _frameworks
 from scape.integrations.torchft._copies import Copy
 from scape.integrations.torchft._history import History
 from scape.integrations.torchft._objects import StateObjects
@@ -60,12 +60,12 @@ class Everything:
 
     def counts(self):
         tracker = self.scaler.state_dict()["_growth_tracker"]
-        return {_host.calls(self.optimizer), int(self.count[0]), tracker}
+        return {_frameworks.calls(self.optimizer), int(self.count[0]), tracker}
 
 
 def change(history, optimizer, failed):
     history.before_change(None, failed)
-    _host.regroup(optimizer, None, script=history.transfer())
+    _frameworks.regroup(optimizer, None, script=history.transfer())
     history.load()
 
 
@@ -173,7 +173,7 @@ def leader_is_lost_in_a_change():
         script.step()
     history.before_change(None, failed=False)
     for group in None, alone:
-        _host.regroup(optimizer, group, script=history.transfer())
+        _frameworks.regroup(optimizer, group, script=history.transfer())
     history.load()
     return script.counts()
 
@@ -186,4 +186,4 @@ def test_who_has_got_the_weights_has_their_state(ranks):
 def test_a_full_disk_is_no_lost_peer():
     for cause, is_lost in (OSError("full"), False), (scape.PeerError("gone"), True):
         error = CheckpointException("write", {0: (cause, None)})
-        assert _host.has_script_lost_peer(error, None) == is_lost
+        assert _frameworks.has_script_lost_peer(error, None) == is_lost

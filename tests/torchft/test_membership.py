@@ -188,7 +188,7 @@ def test_a_newcomer_that_dies_while_it_joins(fleet, monkeypatch):
     a, b = started(fleet, 2)
     for name in "connect", "regroup":
         with monkeypatch.context() as patch:
-            patch.setattr(membership._host, name, lambda *_, **__: os._exit(0))
+            patch.setattr(membership._frameworks, name, lambda *_, **__: os._exit(0))
             fleet.start().processes[0].join()
         fleet.together(a, b)
     assert steps_lost(a) == 0

@@ -12,7 +12,7 @@
 
 #include <benchmark/benchmark.h>
 
-#include <scape/detail/update/score.hpp>
+#include <scape/detail/arithmetic/score.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/partitioned_topk_mask.cuh>
 

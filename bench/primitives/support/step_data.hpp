@@ -15,10 +15,10 @@
 
 #include <benchmark/benchmark.h>
 
-#include <scape/detail/collective/transfer.hpp>
+#include <scape/detail/arithmetic/mask_ranges.hpp>
 #include <scape/detail/host/norm.hpp>
 #include <scape/detail/host/update.hpp>
-#include <scape/detail/mask/mask_ranges.hpp>
+#include <scape/detail/primitives/transfer.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>

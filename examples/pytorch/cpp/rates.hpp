@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! The rules for falls and jumps of a learning rate, for _step/schedule_watch.py.
+//! The rules for falls and jumps of a learning rate, for _watch/schedule_watch.py.
 
 #include <nanobind/nanobind.h>
 

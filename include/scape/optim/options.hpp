@@ -10,7 +10,7 @@
 #include <span>
 #include <string>
 
-#include <scape/detail/mask/masked_shards.hpp>
+#include <scape/detail/arithmetic/masked_shards.hpp>
 #include <scape/detail/primitives/damping_plan.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>

@@ -22,9 +22,9 @@
 #include <string>
 #include <utility>
 
+#include <scape/detail/arithmetic/eigenbasis.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
 #include <scape/detail/checkpoint/migrations/fnv_records.hpp>
-#include <scape/detail/update/eigenbasis.hpp>
 #include <scape/error.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/optim/rotated_adam_options.hpp>

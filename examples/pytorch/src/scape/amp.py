@@ -6,9 +6,10 @@ from typing import Any, Iterable
 
 import torch
 
-from ._step import health, loss_scale
+from ._step import health
 from ._step.backward import any_hooks
 from ._torch.internals import HookedGradScaler, scale_tensor
+from ._watch import loss_scale
 from .optimizer import SparseOptimizer
 
 

@@ -29,13 +29,13 @@ from ._optimizer.regrouper import Regrouper
 from ._optimizer.training import Training, on_own_device
 from ._state.adamw import export_state
 from ._state.dcp import extend_default_planner
-from ._step import loss_scale
 from ._step.gradient_queue import CANNOT_DROP
 from ._step.repeat import take_repeated_step
 from ._step.replica import Replica
 from ._step.step import take_step
 from ._step.worker import expect_no_capture
 from ._torch import internals
+from ._watch import loss_scale
 
 Self = TypeVar("Self", bound="SparseOptimizer")
 

@@ -13,8 +13,8 @@
 #include <cstdint>
 #include <string>
 
+#include <scape/detail/arithmetic/damped_matrix.hpp>
 #include <scape/detail/geometry/buckets.hpp>
-#include <scape/detail/update/damped_matrix.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 

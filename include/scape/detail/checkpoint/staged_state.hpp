@@ -13,9 +13,9 @@
 #include <type_traits>
 #include <vector>
 
+#include <scape/detail/arithmetic/mask_ranges.hpp>
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/geometry/buckets.hpp>
-#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/float16.hpp>
 
 namespace scape::detail {

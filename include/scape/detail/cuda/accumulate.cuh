@@ -7,11 +7,11 @@
 #include <cstdint>
 #include <span>
 
+#include <scape/detail/arithmetic/accumulate.hpp>
+#include <scape/detail/arithmetic/residual.hpp>
 #include <scape/detail/base/backend.hpp>
 #include <scape/detail/cuda/launch.cuh>
 #include <scape/detail/cuda/tensor_batch.cuh>
-#include <scape/detail/message/residual.hpp>
-#include <scape/detail/update/accumulate.hpp>
 
 namespace scape::detail {
 

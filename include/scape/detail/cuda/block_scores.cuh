@@ -7,9 +7,9 @@
 #include <cstdint>
 #include <span>
 
+#include <scape/detail/arithmetic/block_topk.hpp>
 #include <scape/detail/cuda/launch.cuh>
 #include <scape/detail/cuda/range_table.cuh>
-#include <scape/detail/mask/block_topk.hpp>
 
 namespace scape::detail {
 

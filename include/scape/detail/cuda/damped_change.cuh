@@ -2,16 +2,16 @@
 #pragma once
 
 //! @file
-//! Applies and damps a weight update in one pass on CUDA. See update/damped_change.hpp.
+//! Applies and damps a weight update in one pass on CUDA. See arithmetic/damped_change.hpp.
 
 #include <cstdint>
 #include <span>
 
+#include <scape/detail/arithmetic/damped_change.hpp>
+#include <scape/detail/arithmetic/replica.hpp>
 #include <scape/detail/cuda/damping_correction.cuh>
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
-#include <scape/detail/message/replica.hpp>
-#include <scape/detail/update/damped_change.hpp>
 
 namespace scape::detail {
 namespace cuda {

@@ -8,8 +8,8 @@
 #include <span>
 #include <type_traits>
 
+#include <scape/detail/arithmetic/damping_basis.hpp>
 #include <scape/detail/cuda/damping_correction.cuh>
-#include <scape/detail/update/damping_basis.hpp>
 
 namespace scape::detail {
 namespace cuda {
@@ -158,7 +158,7 @@ __global__ void __launch_bounds__(sketch_warps* warp_size)
   if (writes) sketch[k * job.shape.columns + j] = total;
 }
 
-//! Runs the loops and sums of update/damping_basis.hpp with all threads of a block.
+//! Runs the loops and sums of arithmetic/damping_basis.hpp with all threads of a block.
 struct block_team {
   double* lanes;  //!< one partial sum per thread, in shared memory
 

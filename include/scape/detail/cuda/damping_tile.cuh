@@ -16,11 +16,11 @@
 #include <span>
 #include <type_traits>
 
+#include <scape/detail/arithmetic/damping.hpp>
 #include <scape/detail/cuda/float16.cuh>
 #include <scape/detail/cuda/launch.cuh>
 #include <scape/detail/cuda/tensor_batch.cuh>
 #include <scape/detail/cuda/vector.cuh>
-#include <scape/detail/update/damping.hpp>
 
 namespace scape::detail::cuda {
 

@@ -8,11 +8,11 @@
 #include <cstdint>
 #include <span>
 
+#include <scape/detail/arithmetic/mask_code.hpp>
+#include <scape/detail/arithmetic/masked_shards.hpp>
 #include <scape/detail/cuda/range_table.cuh>
 #include <scape/detail/cuda/runtime.cuh>
 #include <scape/detail/cuda/windows.cuh>
-#include <scape/detail/mask/mask_code.hpp>
-#include <scape/detail/mask/masked_shards.hpp>
 
 namespace scape::detail {
 

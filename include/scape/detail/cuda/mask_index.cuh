@@ -11,14 +11,14 @@
 #include <cstdint>
 #include <span>
 
+#include <scape/detail/arithmetic/masked_shards.hpp>
+#include <scape/detail/arithmetic/message_set.hpp>
+#include <scape/detail/arithmetic/verdict.hpp>
 #include <scape/detail/base/backend.hpp>
 #include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/cuda/range_table.cuh>
 #include <scape/detail/cuda/runtime.cuh>
 #include <scape/detail/cuda/windows.cuh>
-#include <scape/detail/mask/masked_shards.hpp>
-#include <scape/detail/mask/verdict.hpp>
-#include <scape/detail/message/message_set.hpp>
 
 namespace scape::detail {
 

@@ -15,8 +15,8 @@
 #include <span>
 
 #include <scape/config.hpp>
+#include <scape/detail/arithmetic/masked_shards.hpp>
 #include <scape/detail/cuda/launch.cuh>
-#include <scape/detail/mask/masked_shards.hpp>
 #include <scape/wire.hpp>
 #include <scape/workspace.hpp>
 

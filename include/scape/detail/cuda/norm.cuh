@@ -2,18 +2,19 @@
 #pragma once
 
 //! @file
-//! Gradient norms on a stream. See host/norm.hpp, and update/norm.hpp for the order of additions.
+//! Gradient norms on a stream. See host/norm.hpp, and arithmetic/norm.hpp for the order of
+//! additions.
 
 #include <algorithm>
 #include <concepts>
 #include <cstdint>
 #include <span>
 
+#include <scape/detail/arithmetic/norm.hpp>
+#include <scape/detail/arithmetic/step_state.hpp>
 #include <scape/detail/cuda/reduce.cuh>
 #include <scape/detail/cuda/tensor_batch.cuh>
 #include <scape/detail/cuda/vector.cuh>
-#include <scape/detail/update/norm.hpp>
-#include <scape/detail/update/step_state.hpp>
 
 namespace scape::detail {
 

@@ -6,13 +6,13 @@
 
 #include <cstdint>
 
+#include <scape/detail/arithmetic/message_set.hpp>
+#include <scape/detail/arithmetic/replica.hpp>
+#include <scape/detail/arithmetic/residual.hpp>
 #include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
 #include <scape/detail/cuda/vector.cuh>
-#include <scape/detail/message/message_set.hpp>
-#include <scape/detail/message/replica.hpp>
-#include <scape/detail/message/residual.hpp>
 
 namespace scape::detail {
 

@@ -9,8 +9,8 @@
 #include <span>
 
 #include <scape/config.hpp>
+#include <scape/detail/arithmetic/mask_ranges.hpp>
 #include <scape/detail/cuda/launch.cuh>
-#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/layout.hpp>
 
 namespace scape::detail::cuda {

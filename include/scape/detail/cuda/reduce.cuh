@@ -7,9 +7,9 @@
 #include <concepts>
 #include <cstdint>
 
+#include <scape/detail/arithmetic/message_set.hpp>
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
-#include <scape/detail/message/message_set.hpp>
 
 namespace scape::detail {
 

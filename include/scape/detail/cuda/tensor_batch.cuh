@@ -6,7 +6,7 @@
 
 #include <cuda_runtime.h>
 
-#include <scape/detail/update/norm.hpp>
+#include <scape/detail/arithmetic/norm.hpp>
 
 namespace scape::detail::cuda {
 

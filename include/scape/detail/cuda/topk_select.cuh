@@ -11,8 +11,8 @@
 #include <cstdint>
 
 #include <scape/config.hpp>
+#include <scape/detail/arithmetic/topk_key.hpp>
 #include <scape/detail/cuda/launch.cuh>
-#include <scape/detail/mask/topk_key.hpp>
 
 namespace scape::detail::cuda {
 

@@ -4,11 +4,11 @@
 //! @file
 //! Decodes one message per shard and scatters the values, on a stream. See host/unpack.hpp.
 
+#include <scape/detail/arithmetic/message_set.hpp>
+#include <scape/detail/arithmetic/replica.hpp>
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
 #include <scape/detail/cuda/vector.cuh>
-#include <scape/detail/message/message_set.hpp>
-#include <scape/detail/message/replica.hpp>
 
 namespace scape::detail {
 

@@ -6,11 +6,11 @@
 
 #include <cstdint>
 
+#include <scape/detail/arithmetic/replica.hpp>
+#include <scape/detail/arithmetic/update.hpp>
 #include <scape/detail/cuda/mask_index.cuh>
 #include <scape/detail/cuda/reduce.cuh>
 #include <scape/detail/cuda/value_codec.cuh>
-#include <scape/detail/message/replica.hpp>
-#include <scape/detail/update/update.hpp>
 
 namespace scape::detail {
 

@@ -11,8 +11,8 @@
 #include <cstdint>
 #include <type_traits>
 
+#include <scape/detail/arithmetic/outliers.hpp>
 #include <scape/detail/cuda/windows.cuh>
-#include <scape/detail/message/outliers.hpp>
 #include <scape/wire.hpp>
 
 namespace scape::detail::cuda {

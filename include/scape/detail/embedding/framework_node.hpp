@@ -13,9 +13,9 @@
 #include <utility>
 #include <vector>
 
+#include <scape/detail/arithmetic/residual.hpp>
 #include <scape/detail/geometry/node_cut.hpp>
 #include <scape/detail/host/runtime.hpp>
-#include <scape/detail/message/residual.hpp>
 #include <scape/detail/optimizer/same_start.hpp>
 #include <scape/detail/step/node_mean.hpp>
 #include <scape/wire.hpp>

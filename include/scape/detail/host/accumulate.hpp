@@ -10,9 +10,9 @@
 #include <type_traits>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/arithmetic/accumulate.hpp>
+#include <scape/detail/arithmetic/residual.hpp>
 #include <scape/detail/host/stochastic_rounding.hpp>
-#include <scape/detail/message/residual.hpp>
-#include <scape/detail/update/accumulate.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {

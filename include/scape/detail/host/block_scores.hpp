@@ -2,17 +2,17 @@
 #pragma once
 
 //! @file
-//! Computes the per-block scores for block top-k selection on the host. mask/block_topk.hpp defines
-//! the scores.
+//! Computes the per-block scores for block top-k selection on the host. arithmetic/block_topk.hpp
+//! defines the scores.
 
 #include <algorithm>
 #include <cstdint>
 #include <span>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/arithmetic/block_topk.hpp>
+#include <scape/detail/host/partitioned_topk_mask.hpp>
 #include <scape/detail/host/simd.hpp>
-#include <scape/detail/host/topk.hpp>
-#include <scape/detail/mask/block_topk.hpp>
 
 namespace scape::detail {
 

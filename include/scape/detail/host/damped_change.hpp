@@ -2,17 +2,17 @@
 #pragma once
 
 //! @file
-//! Applies and damps a weight update in one pass on the host. See update/damped_change.hpp.
+//! Applies and damps a weight update in one pass on the host. See arithmetic/damped_change.hpp.
 
 #include <algorithm>
 #include <bit>
 #include <cstdint>
 #include <span>
 
+#include <scape/detail/arithmetic/damped_change.hpp>
+#include <scape/detail/arithmetic/replica.hpp>
 #include <scape/detail/host/damping.hpp>
 #include <scape/detail/host/value_codec.hpp>
-#include <scape/detail/message/replica.hpp>
-#include <scape/detail/update/damped_change.hpp>
 
 namespace scape::detail {
 

@@ -3,7 +3,7 @@
 
 //! @file
 //! Damps the rows of matrices on the host, and adds rows to the sketches from which the damping
-//! bases are estimated. See update/damping.hpp.
+//! bases are estimated. See arithmetic/damping.hpp.
 
 #include <algorithm>
 #include <array>
@@ -13,9 +13,9 @@
 #include <utility>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/arithmetic/damping_basis.hpp>
 #include <scape/detail/host/accumulate.hpp>
 #include <scape/detail/host/damping_tiles.hpp>
-#include <scape/detail/update/damping_basis.hpp>
 
 namespace scape::detail {
 
@@ -293,8 +293,8 @@ void damp_rows(caller, host_context const& ctx, std::span<row_job<T> const> jobs
   }
 }
 
-//! Runs the loops of update/damping_basis.hpp on one thread. It sums in the same order as CUDA's
-//! block_team.
+//! Runs the loops of arithmetic/damping_basis.hpp on one thread. It sums in the same order as
+//! CUDA's block_team.
 struct serial_team {
   SCAPE_HOST_DEVICE static void synchronize() noexcept {}
   template <class F>

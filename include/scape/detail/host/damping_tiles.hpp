@@ -10,8 +10,8 @@
 #include <cstdint>
 #include <cstring>
 
+#include <scape/detail/arithmetic/damping.hpp>
 #include <scape/detail/host/simd.hpp>
-#include <scape/detail/update/damping.hpp>
 
 namespace scape::detail {
 

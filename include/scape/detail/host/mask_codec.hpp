@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Elias-Fano coding of masks on the host; mask/mask_code.hpp describes the code.
+//! Elias-Fano coding of masks on the host; arithmetic/mask_code.hpp describes the code.
 
 #include <algorithm>
 #include <cstddef>
@@ -11,10 +11,10 @@
 #include <string>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/arithmetic/mask_code.hpp>
+#include <scape/detail/arithmetic/mask_ranges.hpp>
 #include <scape/detail/host/bit_stream.hpp>
 #include <scape/detail/host/windows.hpp>
-#include <scape/detail/mask/mask_code.hpp>
-#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {

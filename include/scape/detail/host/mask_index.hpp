@@ -12,12 +12,12 @@
 #include <type_traits>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/arithmetic/mask_ranges.hpp>
+#include <scape/detail/arithmetic/masked_shards.hpp>
+#include <scape/detail/arithmetic/message_set.hpp>
+#include <scape/detail/arithmetic/verdict.hpp>
 #include <scape/detail/base/backend.hpp>
 #include <scape/detail/host/windows.hpp>
-#include <scape/detail/mask/mask_ranges.hpp>
-#include <scape/detail/mask/masked_shards.hpp>
-#include <scape/detail/mask/verdict.hpp>
-#include <scape/detail/message/message_set.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape::detail {

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! Gradient norms on the host. See update/norm.hpp for the order of additions.
+//! Gradient norms on the host. See arithmetic/norm.hpp for the order of additions.
 
 #include <algorithm>
 #include <array>
@@ -11,10 +11,10 @@
 #include <span>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/arithmetic/norm.hpp>
+#include <scape/detail/arithmetic/staleness.hpp>
+#include <scape/detail/arithmetic/step_state.hpp>
 #include <scape/detail/host/reduce.hpp>
-#include <scape/detail/update/norm.hpp>
-#include <scape/detail/update/staleness.hpp>
-#include <scape/detail/update/step_state.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape::detail {

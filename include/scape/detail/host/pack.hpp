@@ -10,12 +10,12 @@
 #include <type_traits>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/arithmetic/message_set.hpp>
+#include <scape/detail/arithmetic/outliers.hpp>
+#include <scape/detail/arithmetic/replica.hpp>
+#include <scape/detail/arithmetic/residual.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/value_codec.hpp>
-#include <scape/detail/message/message_set.hpp>
-#include <scape/detail/message/outliers.hpp>
-#include <scape/detail/message/replica.hpp>
-#include <scape/detail/message/residual.hpp>
 
 namespace scape::detail {
 

@@ -8,9 +8,9 @@
 #include <cstdint>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/arithmetic/message_set.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/value_codec.hpp>
-#include <scape/detail/message/message_set.hpp>
 
 namespace scape::detail {
 

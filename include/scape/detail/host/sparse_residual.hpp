@@ -10,8 +10,8 @@
 #include <span>
 
 #include <scape/config.hpp>
+#include <scape/detail/arithmetic/score.hpp>
 #include <scape/detail/host/simd.hpp>
-#include <scape/detail/update/score.hpp>
 
 namespace scape::detail {
 

@@ -7,8 +7,8 @@
 
 #include <cstdint>
 
+#include <scape/detail/arithmetic/damping.hpp>
 #include <scape/detail/host/simd.hpp>
-#include <scape/detail/update/damping.hpp>
 #include <scape/float16.hpp>
 
 namespace scape::detail::simd {

@@ -7,10 +7,10 @@
 #include <cstdint>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/arithmetic/message_set.hpp>
+#include <scape/detail/arithmetic/replica.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/value_codec.hpp>
-#include <scape/detail/message/message_set.hpp>
-#include <scape/detail/message/replica.hpp>
 
 namespace scape::detail {
 

@@ -9,12 +9,12 @@
 #include <span>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/arithmetic/replica.hpp>
+#include <scape/detail/arithmetic/staleness.hpp>
+#include <scape/detail/arithmetic/update.hpp>
 #include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/reduce.hpp>
 #include <scape/detail/host/value_codec.hpp>
-#include <scape/detail/message/replica.hpp>
-#include <scape/detail/update/staleness.hpp>
-#include <scape/detail/update/update.hpp>
 
 namespace scape::detail {
 

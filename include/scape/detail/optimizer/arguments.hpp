@@ -9,8 +9,8 @@
 #include <span>
 #include <vector>
 
+#include <scape/detail/arithmetic/step_state.hpp>
 #include <scape/detail/base/backend.hpp>
-#include <scape/detail/update/step_state.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/workspace.hpp>

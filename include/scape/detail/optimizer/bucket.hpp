@@ -11,11 +11,11 @@
 #include <span>
 #include <vector>
 
-#include <scape/detail/collective/transfer.hpp>
+#include <scape/detail/arithmetic/bucket_scalars.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/density_schedule.hpp>
 #include <scape/detail/optimizer/scaled_groups.hpp>
-#include <scape/detail/update/bucket_scalars.hpp>
+#include <scape/detail/primitives/transfer.hpp>
 #include <scape/partitioned_topk_mask.hpp>
 
 namespace scape::detail {

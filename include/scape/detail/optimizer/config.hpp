@@ -8,7 +8,7 @@
 #include <cstdint>
 #include <string_view>
 
-#include <scape/detail/message/residual.hpp>
+#include <scape/detail/arithmetic/residual.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/update_rule.hpp>

@@ -9,7 +9,7 @@
 #include <span>
 #include <vector>
 
-#include <scape/detail/mask/mask_ranges.hpp>
+#include <scape/detail/arithmetic/mask_ranges.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/layout.hpp>
 

@@ -12,10 +12,10 @@
 #include <span>
 #include <vector>
 
+#include <scape/detail/arithmetic/mask_ranges.hpp>
+#include <scape/detail/arithmetic/step_state.hpp>
 #include <scape/detail/host/runtime.hpp>
-#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/detail/optimizer/config.hpp>
-#include <scape/detail/update/step_state.hpp>
 #include <scape/workspace.hpp>
 
 namespace scape::detail {

@@ -8,7 +8,7 @@
 #include <cstdint>
 #include <span>
 
-#include <scape/detail/mask/mask_ranges.hpp>
+#include <scape/detail/arithmetic/mask_ranges.hpp>
 #include <scape/lagged_mask_allgather.hpp>
 #include <scape/workspace.hpp>
 

@@ -9,13 +9,13 @@
 #include <cstdint>
 #include <span>
 
+#include <scape/detail/arithmetic/mask_ranges.hpp>
+#include <scape/detail/arithmetic/step_state.hpp>
+#include <scape/detail/arithmetic/update.hpp>
 #include <scape/detail/base/backend.hpp>
-#include <scape/detail/collective/transfer_buffers.hpp>
-#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/same_start.hpp>
-#include <scape/detail/update/step_state.hpp>
-#include <scape/detail/update/update.hpp>
+#include <scape/detail/primitives/transfer_buffers.hpp>
 #include <scape/lagged_mask_allgather.hpp>
 #include <scape/layout.hpp>
 #include <scape/workspace.hpp>

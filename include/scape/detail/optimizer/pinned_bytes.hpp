@@ -8,13 +8,13 @@
 #include <cstddef>
 #include <cstdint>
 
-#include <scape/detail/collective/transfer_buffers.hpp>
+#include <scape/detail/arithmetic/mask_code.hpp>
 #include <scape/detail/comm/sealed.hpp>
-#include <scape/detail/mask/mask_code.hpp>
 #include <scape/detail/optimizer/config.hpp>
 #include <scape/detail/optimizer/same_start.hpp>
 #include <scape/detail/optimizer/shape.hpp>
 #include <scape/detail/primitives/damping_plan.hpp>
+#include <scape/detail/primitives/transfer_buffers.hpp>
 
 namespace scape::detail {
 

@@ -10,8 +10,8 @@
 #include <span>
 #include <vector>
 
+#include <scape/detail/arithmetic/residual.hpp>
 #include <scape/detail/base/backend.hpp>
-#include <scape/detail/message/residual.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 #include <scape/workspace.hpp>

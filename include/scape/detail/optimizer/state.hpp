@@ -17,6 +17,7 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
+#include <scape/detail/arithmetic/norm.hpp>
 #include <scape/detail/base/scratch_lease.hpp>
 #include <scape/detail/base/shares.hpp>
 #include <scape/detail/base/warning.hpp>
@@ -42,8 +43,7 @@
 #include <scape/detail/optimizer/tensor_intake.hpp>
 #include <scape/detail/optimizer/tensor_tables.hpp>
 #include <scape/detail/optimizer/weight_hasher.hpp>
-#include <scape/detail/primitives/damper.hpp>
-#include <scape/detail/update/norm.hpp>
+#include <scape/detail/primitives/direction_damping.hpp>
 
 namespace scape::detail {
 

@@ -12,6 +12,7 @@
 #include <span>
 #include <vector>
 
+#include <scape/detail/arithmetic/bucket_scalars.hpp>
 #include <scape/detail/comm/routes.hpp>
 #include <scape/detail/optimizer/bucket.hpp>
 #include <scape/detail/optimizer/bucket_sizes.hpp>
@@ -19,7 +20,6 @@
 #include <scape/detail/optimizer/shape.hpp>
 #include <scape/detail/optimizer/staged_residual.hpp>
 #include <scape/detail/optimizer/warm_up_sizes.hpp>
-#include <scape/detail/update/bucket_scalars.hpp>
 #include <scape/lagged_mask_allgather.hpp>
 
 namespace scape::detail {

@@ -10,8 +10,8 @@
 #include <span>
 #include <vector>
 
+#include <scape/detail/arithmetic/weight_hash.hpp>
 #include <scape/detail/base/backend.hpp>
-#include <scape/detail/update/weight_hash.hpp>
 #include <scape/layout.hpp>
 #include <scape/workspace.hpp>
 

@@ -13,7 +13,7 @@
 
 #include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/host/damped_change.hpp>
-#include <scape/detail/primitives/damper.hpp>
+#include <scape/detail/primitives/direction_damping.hpp>
 
 namespace scape::detail {
 

@@ -16,7 +16,7 @@
 #include <utility>
 #include <vector>
 
-#include <scape/detail/update/damping_basis.hpp>
+#include <scape/detail/arithmetic/damping_basis.hpp>
 #include <scape/layout.hpp>
 
 namespace scape::detail {

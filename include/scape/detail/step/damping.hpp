@@ -12,9 +12,9 @@
 #include <algorithm>
 #include <cstdint>
 
+#include <scape/detail/arithmetic/rule_decay.hpp>
 #include <scape/detail/optimizer/state.hpp>
 #include <scape/detail/primitives/damped_change.hpp>
-#include <scape/detail/update/rule_decay.hpp>
 
 namespace scape::detail {
 

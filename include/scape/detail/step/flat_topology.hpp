@@ -8,8 +8,8 @@
 #include <cstddef>
 #include <cstdint>
 
+#include <scape/detail/arithmetic/step_state.hpp>
 #include <scape/detail/base/comm_lock.hpp>
-#include <scape/detail/update/step_state.hpp>
 #include <scape/layout.hpp>
 
 namespace scape::detail {

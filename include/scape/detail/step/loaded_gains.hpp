@@ -4,8 +4,8 @@
 //! @file
 //! A checkpoint of a delayed run can hold a weight update that is not yet applied. To damp it, this
 //! file projects the gains (new minus old weights) onto the damping bases, on the host. It sums in
-//! the order that update/damped_change.hpp defines, so that a resumed run is bitwise identical to
-//! an uninterrupted one.
+//! the order that arithmetic/damped_change.hpp defines, so that a resumed run is bitwise identical
+//! to an uninterrupted one.
 
 #include <algorithm>
 #include <cmath>

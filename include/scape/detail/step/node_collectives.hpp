@@ -13,11 +13,11 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
+#include <scape/detail/arithmetic/residual.hpp>
 #include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/comm/sealed.hpp>
 #include <scape/detail/geometry/node_cut.hpp>
 #include <scape/detail/host/runtime.hpp>
-#include <scape/detail/message/residual.hpp>
 #include <scape/detail/optimizer/same_start.hpp>
 #include <scape/detail/step/node_mean.hpp>
 #include <scape/hierarchy.hpp>

@@ -11,9 +11,9 @@
 #include <type_traits>
 
 #include <scape/config.hpp>
+#include <scape/detail/arithmetic/step_state.hpp>
 #include <scape/detail/base/backend.hpp>
 #include <scape/detail/base/tensor_view.hpp>
-#include <scape/detail/update/step_state.hpp>
 
 namespace scape::detail {
 

@@ -16,11 +16,11 @@
 #include <utility>
 #include <vector>
 
+#include <scape/detail/arithmetic/norm.hpp>
 #include <scape/detail/geometry/node_cut.hpp>
 #include <scape/detail/optimizer/same_start.hpp>
 #include <scape/detail/optimizer/tensor_tables.hpp>
 #include <scape/detail/step/node_mean.hpp>
-#include <scape/detail/update/norm.hpp>
 
 namespace scape::detail {
 

@@ -14,9 +14,9 @@
 #include <cstdint>
 #include <span>
 
+#include <scape/detail/arithmetic/score.hpp>
 #include <scape/detail/optimizer/state.hpp>
 #include <scape/detail/step/damping.hpp>
-#include <scape/detail/update/score.hpp>
 
 namespace scape::detail {
 

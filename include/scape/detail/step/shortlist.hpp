@@ -16,9 +16,9 @@
 #include <cstdint>
 #include <span>
 
+#include <scape/detail/arithmetic/score.hpp>
 #include <scape/detail/host/sparse_residual.hpp>
 #include <scape/detail/optimizer/state.hpp>
-#include <scape/detail/update/score.hpp>
 
 namespace scape::detail {
 

@@ -9,7 +9,7 @@ from textwrap import indent
 import torch
 import torch.distributed as dist
 
-from .._comm import tcp
+from .._comm.host import tcp
 from .._version import __version__
 from . import advice, memory, prediction, samples, speeds, tcp_report, transfers, transports
 from .arguments import Arguments, parse

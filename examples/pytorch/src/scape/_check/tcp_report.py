@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from .._comm import sockets, tcp
+from .._comm.host import sockets, tcp
 from .rendezvous import Rendezvous
 
 # A socket buffer may limit the rate once this fraction of it is in flight, since the kernel's

@@ -13,8 +13,8 @@ import torch
 
 from .._comm.all_reduces import sum_each_over
 from .._comm.communicator import Communicator
-from .._comm.mailbox import mailbox_of
-from .._comm.priming import MOST_CONNECTIONS, noise_exchange, prime, spread
+from .._comm.host.mailbox import mailbox_of
+from .._comm.host.priming import MOST_CONNECTIONS, noise_exchange, prime, spread
 from .job import Job
 from .prediction import Curve, Message
 

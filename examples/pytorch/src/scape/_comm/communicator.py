@@ -15,22 +15,23 @@ import torch
 import torch.distributed as dist
 
 from .._torch import c10d, internals
-from . import channels, plain, routes, sockets
+from . import channels, plain, routes
 from .aborts import abort
 from .connections import starting
 from .failures import explain_errors as explain_errors
 from .failures import guarded
 from .grouped import Grouping
 from .hashes import hashes_of
-from .journal import Started
 from .heap import off_main_heap
+from .host import sockets
+from .host.mailbox import NOTHING, Mailbox, Transfer, bytes_of, mailbox_of
+from .host.mesh import copy_bytes
+from .host.staging import Staging, run_on_copies
+from .host.staging import Waiter as Waiter
+from .journal import Started
 from .lifeline import PeerError as PeerError
 from .lifeline import link_of
-from .mailbox import NOTHING, Mailbox, Transfer, bytes_of, mailbox_of
-from .mesh import copy_bytes
 from .seals import Sealed, next_number, sealed_bytes
-from .staging import Staging, run_on_copies
-from .staging import Waiter as Waiter
 from .transport import carrier
 from .waits import checks_waits, expect_working, wait_for
 

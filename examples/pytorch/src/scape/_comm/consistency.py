@@ -14,8 +14,8 @@ from .collectives import first_object, objects_of
 from .communicator import Communicator
 from .error_text import without_prefix
 from .failures import explain_errors
+from .host.mailbox import mailbox_of
 from .lifeline import job_rank, job_ranks
-from .mailbox import mailbox_of
 
 # Each value travels as its repr(), which is compared, and its str(), which is shown.
 Texts = Mapping[str, tuple[str, str]]

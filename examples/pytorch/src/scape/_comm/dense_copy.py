@@ -17,8 +17,8 @@ import torch
 import torch.distributed as dist
 
 from .communicator import Communicator, is_dense
-from .mailbox import NOTHING, bytes_of, mailbox_of
-from .priming import prime
+from .host.mailbox import NOTHING, bytes_of, mailbox_of
+from .host.priming import prime
 from .progress import Progress
 
 # The tensors travel in pieces, of which this many are on their way from the source, and as many

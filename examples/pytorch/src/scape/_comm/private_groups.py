@@ -19,9 +19,9 @@ from . import channels, standalone, topology
 from .collectives import maximum_over, objects_of
 from .connections import abort_together, backend_of
 from .failures import guarded
+from .host.mailbox import mailbox_of
 from .journal import Started, catch_up
 from .lifeline import link_of
-from .mailbox import mailbox_of
 from .seals import restart_numbers
 from .topology import Ranks, ranks_of
 from .transport import HOST, carrier

@@ -27,9 +27,9 @@ from .communicator import digest
 from .connections import disconnect
 from .error_text import without_prefix
 from .failures import explain_errors
+from .host.rendezvous import connect_gloo, environment
+from .host.sockets import keep_store_alive, tuning_new
 from .lifeline import Lifeline, Link, link_of, links
-from .rendezvous import connect_gloo, environment
-from .sockets import keep_store_alive, tuning_new
 
 # With these settings, an NCCL failure raises in the waiting thread, and torch's watchdog does not
 # kill the process.

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from .communicator import Communicator
-from .mailbox import NOTHING, bytes_of
+from .host.mailbox import NOTHING, bytes_of
 from .transport import HOST
 
 

@@ -21,9 +21,9 @@ from . import channels, standalone
 from .collectives import objects_of
 from .communicator import digest
 from .failures import explain_errors
+from .host.rendezvous import reading_at_once
+from .host.sockets import tuning_new
 from .lifeline import job_ranks, job_size, link_of
-from .rendezvous import reading_at_once
-from .sockets import tuning_new
 from .transport import HOST, carrier, is_staged
 
 Ranks = tuple[int, ...]

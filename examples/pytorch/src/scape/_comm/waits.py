@@ -22,8 +22,8 @@ from .connections import (
     shares_aborts,
     wait_for_ended,
 )
+from .host.mailbox import Transfer
 from .lifeline import link_of
-from .mailbox import Transfer
 
 ASK_SECONDS = 1.0  # the interval at which a long wait checks the store for a peer's abort
 

@@ -7,8 +7,8 @@ import torch
 
 from .._model.parameters import local
 from .._model.storage import expect_present
-from .._step.audit import listed
 from .._step.second_optimizer import SecondOptimizer, named_parameters
+from .._watch.audit import listed
 from . import recipe_parts
 from .training import Training
 

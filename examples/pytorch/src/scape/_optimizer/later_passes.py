@@ -17,7 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from .._step.backward import BackwardHooks
 from .._step.division import Shares
-from .._step.torch_guards import consumer_of
+from .._watch.torch_guards import consumer_of
 from .training import Training
 
 LATE_PASS = (

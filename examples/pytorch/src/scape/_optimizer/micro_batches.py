@@ -18,11 +18,11 @@ import torch.distributed as dist
 from .._comm.topology import Ranks, ranks_of
 from .._model.parallel import is_distributed, split_ranks
 from .._model.parameters import local
-from .._step import loss_scale
 from .._step.division import Shares, divide
 from .._step.gradient_queue import get_gradient
 from .._step.stopwatch import Mark
 from .._torch import internals
+from .._watch import loss_scale
 from .fetch_ahead import PassCounter, gradient_versions
 from .later_passes import LaterPasses
 from .training import Training

@@ -17,8 +17,8 @@ import torch.distributed as dist
 
 from .._comm import standalone, topology
 from .._comm.communicator import Communicator, PeerError, digest
+from .._comm.host.priming import prime
 from .._comm.lifeline import link_of
-from .._comm.priming import prime
 from .._comm.private_groups import PrivateGroups
 from .._comm.transport import HOST, expect_backend, is_staged
 from .._model.groups import settings_of
@@ -33,13 +33,13 @@ from .._regroup.repair import Findings, Repair
 from .._regroup.roster import NOBODY_STAYS, Claim, JoinRequest, NobodyStaysError
 from .._regroup.script import ScriptRoute, ScriptTransfer
 from .._state import saved_settings
-from .._step import loss_scale
 from .._step.delay import TailGroups
 from .._step.division import Shares
 from .._step.life_cycle import Status
 from .._step.private_parts import PrivateParts
 from .._step.replica import OwnGroups, Replica
 from .._step.worker import expect_no_capture
+from .._watch import loss_scale
 from . import candidacy
 from .joint_failure import fail_together, join_failures
 from .training import Training, on_own_device

@@ -20,8 +20,8 @@ from torch.overrides import TorchFunctionMode
 
 from .._model.parallel import is_distributed
 from .._model.parameters import Parameter, local
-from .._step.audit import Audit, listed
 from .._torch import internals
+from .._watch.audit import Audit, listed
 
 _ASSIGNMENTS = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__idiv__"}
 _KEEP_VALUES = {"requires_grad_", "share_memory_", "detach_"}

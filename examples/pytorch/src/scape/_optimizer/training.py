@@ -13,9 +13,9 @@ from typing import Any, TypeVar, cast
 import torch
 import torch.distributed as dist
 
-from .._comm import tcp
 from .._comm.communicator import Communicator, PeerError
 from .._comm.consistency import expect_agreement
+from .._comm.host import tcp
 from .._comm.notices import announce
 from .._comm.private_groups import PrivateGroups, end_abandoned
 from .._comm.topology import check_request, host_copy, inherited, node_size, options_of, ranks_of
@@ -33,20 +33,20 @@ from .._model.rank_local import RankLocal
 from .._regroup.admission import within_replica
 from .._regroup.lineage import Lineage, random_id
 from .._state.entries import new_entry
-from .._step import loss_scale
-from .._step.audit import Audit, listed
 from .._step.backward import BackwardHooks, displace_others
-from .._step.compiled_graphs import CompiledGraphs
 from .._step.delay import TailGroups
 from .._step.drop import ADVICE, MOST_IN_A_ROW, Drop
 from .._step.gradient_queue import GradientQueue, Observer, free_gradient
-from .._step.group_tracker import GroupTracker
 from .._step.health import Health
 from .._step.local_optimizer import LocalOptimizer
 from .._step.norm_reads import NormReads
 from .._step.replica import OwnGroups, Replica
 from .._step.step import Request, take_step
 from .._step.worker import expect_no_capture
+from .._watch import loss_scale
+from .._watch.audit import Audit, listed
+from .._watch.compiled_graphs import CompiledGraphs
+from .._watch.group_tracker import GroupTracker
 from .join import Attendance
 from .step_hooks import StepHooks
 

@@ -10,9 +10,9 @@ from typing import NamedTuple
 import torch
 
 from .._comm.communicator import digest
-from .._step.audit import checksums
-from .._step.finite import nonfinite_counts
 from .._step.replica import Replica
+from .._watch.audit import checksums
+from .._watch.finite import nonfinite_counts
 
 
 class Condition(NamedTuple):

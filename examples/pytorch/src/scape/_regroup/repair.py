@@ -15,8 +15,8 @@ from typing import NamedTuple
 import torch
 
 from .._comm.communicator import Communicator
-from .._step.audit import listed
 from .._step.symptoms import Symptoms, combined
+from .._watch.audit import listed
 from .peers import Peers
 from .roster import Roster
 from .transfer import copy_tensors

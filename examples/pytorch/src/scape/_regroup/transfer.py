@@ -23,8 +23,8 @@ from .._model.parameters import local
 from .._model.storage import absence
 from .._model.tensor_table import elements
 from .._state.record import Record
-from .._step.audit import fingerprint
 from .._step.replica import Replica
+from .._watch.audit import fingerprint
 from .leader_settings import SetNotes
 from .roster import Claim
 

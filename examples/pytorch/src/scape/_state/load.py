@@ -15,8 +15,8 @@ from .._engine.engine import Validated
 from .._model.inventory import ModelInventory
 from .._model.parameters import Parameter
 from .._model.storage import expect_present
-from .._step.audit import listed
 from .._step.replica import Replica
+from .._watch.audit import listed
 from . import migrations
 from .format import Notes, Parts, rank_of, record_key
 from .geometry import layout_of

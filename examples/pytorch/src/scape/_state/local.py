@@ -18,9 +18,9 @@ from .._model.parameters import Parameter, local
 from .._model.rank_local import RankLocal
 from .._model.selection import full_name, named_tensors
 from .._model.storage import OFFLOADING, expect_present
-from .._step.audit import OFFLOADED, fingerprint, listed
 from .._step.local_optimizer import LocalOptimizer
 from .._torch import internals
+from .._watch.audit import OFFLOADED, fingerprint, listed
 from .packing import from_entry, to_entry
 
 Tensors = dict[str, torch.Tensor]

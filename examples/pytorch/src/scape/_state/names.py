@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from .._model.parameters import Parameter
-from .._step.audit import listed
+from .._watch.audit import listed
 
 ADVICE = "; load it as it was saved, and move the run with adamw_state_dict()"
 _STRIDES = re.compile(r", strides \(([\d, ]+)\)$")

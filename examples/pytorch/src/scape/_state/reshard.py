@@ -18,7 +18,7 @@ from .._comm.collectives import all_to_all, objects_of
 from .._comm.communicator import Communicator
 from .._engine.engine import Engine, Validated
 from .._engine.parameter_set import ParameterSet
-from .._step.audit import listed
+from .._watch.audit import listed
 from .geometry import Layout, layout_of
 from .names import expect_unique_names, memory_order
 from .record import COMMON, Record

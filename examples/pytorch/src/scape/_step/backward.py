@@ -18,7 +18,7 @@ from .._model.parallel import is_distributed
 from .._model.parameters import Parameter
 from .._torch import internals
 from .._torch.internals import current_graph_task, hooks_of
-from . import loss_scale, reentrant, torch_guards
+from .._watch import loss_scale, reentrant, torch_guards
 from .gradient_queue import GradientQueue, free_gradient, get_gradient
 
 

@@ -25,7 +25,7 @@ from .._comm.through_first import ThroughFirst
 from .._comm.transport import is_staged
 from .._model.parallel import ModelParts
 from .._torch.patches import Patch, wrap
-from .agreement import StepAgreement
+from .._watch.agreement import StepAgreement
 from .private_parts import PrivateParts
 from .worker import ThreadWorker, Worker, worker_beside
 

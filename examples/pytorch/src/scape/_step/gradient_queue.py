@@ -17,8 +17,8 @@ from .._engine.parameter_set import ParameterSet
 from .._model.groups import Settings
 from .._model.parameters import Parameter
 from .._torch import internals
-from .agreement import StepAgreement
-from .audit import checksum
+from .._watch.agreement import StepAgreement
+from .._watch.audit import checksum
 from .delay import Delay
 from .drop import Drop
 from .two_passes import TwoPassGuard

@@ -12,8 +12,8 @@ import torch
 from .._comm.collectives import objects_of
 from .._comm.lifeline import PeerError, job_ranks
 from .._model.parameters import Parameter, local
-from .audit import PERIOD
-from .finite import FiniteCheck, nonfinite_counts, peaks
+from .._watch.audit import PERIOD
+from .._watch.finite import FiniteCheck, nonfinite_counts, peaks
 from .replica import Replica
 from .symptoms import PATIENCE, SCALE_RANGE, Symptoms, combined, is_sick, why_hopeless
 

@@ -11,8 +11,8 @@ import torch.distributed as dist
 
 from .._comm.communicator import Communicator
 from .._comm.connections import share_aborts
+from .._comm.host.rendezvous import environment
 from .._comm.private_groups import PrivateGroups
-from .._comm.rendezvous import environment
 from .._comm.standalone import SURVIVING
 from .._comm.transport import is_staged
 from .._model.parallel import ModelParts

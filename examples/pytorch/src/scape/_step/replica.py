@@ -20,8 +20,8 @@ from .._comm.collectives import maximum_over, sum_over
 from .._comm.communicator import Communicator, PeerError
 from .._comm.consistency import expect_agreement
 from .._comm.dense_copy import copy_from_first
+from .._comm.host.priming import prime
 from .._comm.lifeline import link_of
-from .._comm.priming import prime
 from .._comm.private_groups import PrivateGroups, close_together
 from .._comm.transport import HOST, carrier
 from .._engine.engine import Engine
@@ -31,17 +31,17 @@ from .._model.options import Options
 from .._model.parallel import ModelParts
 from .._model.parameters import Parameter, in_forward_order
 from .._torch import internals
-from .agreement import StepAgreement
-from .audit import Audit
+from .._watch.agreement import StepAgreement
+from .._watch.audit import Audit
+from .._watch.edits import Edits
+from .._watch.schedule_watch import ScheduleWatch
 from .delay import Delay, TailGroups
 from .division import Pace, Shares
 from .drop import Drop
-from .edits import Edits
 from .gradient_queue import GradientQueue
 from .life_cycle import Status
 from .local_optimizer import LocalOptimizer
 from .private_parts import PrivateParts
-from .schedule_watch import ScheduleWatch
 from .second_optimizer import SecondOptimizer
 from .worker import StreamWorker, ThreadedStreamWorker, Worker
 

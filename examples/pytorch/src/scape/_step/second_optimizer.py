@@ -12,7 +12,7 @@ from .._model.parallel import mesh_groups, placed_like, split_ranks
 from .._model.parameters import local
 from .._model.storage import OFFLOADING, expect_gradient, expect_present, has_backend
 from .._torch.internals import plain_name
-from .gradient_watch import GradientWatch
+from .._watch.gradient_watch import GradientWatch
 
 
 def named_parameters(

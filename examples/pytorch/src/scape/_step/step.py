@@ -22,7 +22,7 @@ from .._comm.communicator import explain_errors
 from .._comm.topology import Ranks
 from .._engine.parameter_set import Held
 from .._model.groups import Settings
-from .agreement import StepAgreement
+from .._watch.agreement import StepAgreement
 from .drop import VOID, Drop
 from .health import Health
 from .replica import Replica

@@ -22,7 +22,7 @@ from torch._dynamo.eval_frame import skip_code
 class Patch(Enum):
     """Each row has the target, relative to `torch`, and what scape cannot do without it."""
 
-    # Used by _step/torch_guards.py. CLIP targets a function that clip_grad_norm_ calls, so the
+    # Used by _watch/torch_guards.py. CLIP targets a function that clip_grad_norm_ calls, so the
     # patch works no matter how a script has imported clip_grad_norm_. _step/norm_reads.py uses
     # MODULE_ZERO_GRAD too.
     CLIP = "nn.utils.clip_grad._clip_grads_with_norm_", "refuse to clip gradients that were sent"
@@ -31,7 +31,7 @@ class Patch(Enum):
     OPTIMIZER_ZERO_GRAD = "optim.Optimizer.zero_grad", "notice that sent gradients are dropped"
     REGISTER_HOOK = "Tensor.register_post_accumulate_grad_hook", "run a script's hooks first"
     GRAD = "Tensor.grad", "notice that sent gradients are read or replaced"
-    # Used by _step/reentrant.py.
+    # Used by _watch/reentrant.py.
     FUNCTION_NODE = "autograd.function.BackwardCFunction.__init__", "foresee reentrant checkpoints"
     # Used by _torch/dynamo.py.
     COMPILE = "_dynamo.output_graph.OutputGraph.call_user_compiler", "overlap with a compiled model"

@@ -18,8 +18,8 @@ from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils import OPTIMIZER_NAME
 from torch.distributed.algorithms.join import Join
 
-from .. import _host
-from .._host import Entry, RankLocal, expect_in_memory, own_tensors, patterns_of, rank_files
+from .. import _frameworks
+from .._frameworks import Entry, RankLocal, expect_in_memory, own_tensors, patterns_of, rank_files
 from ..optimizer import SparseOptimizer
 from ._shared import untrained_models
 from ._shared.conversion import Conversion, follow_run_length, repoint
@@ -151,7 +151,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         """The rank-local tensors of the prepared models that no optimizer's state covers."""
         if not self._uses_scape:
             return {}
-        covered = (_host.model_of(opt.optimizer) for opt in self._prepared_optimizers())
+        covered = (_frameworks.model_of(opt.optimizer) for opt in self._prepared_optimizers())
         modules = {module for model in covered if model is not None for module in model.modules()}
         all_buffers = not self._conversion.option("broadcast_buffers", self._broadcasts_buffers())
         found = {}
@@ -207,7 +207,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     def _divided_optimizers(self) -> list[SparseOptimizer]:
         optimizers = (prepared.optimizer for prepared in self._prepared_optimizers())
-        return [*filter(_host.is_divided, optimizers)]
+        return [*filter(_frameworks.is_divided, optimizers)]
 
     @contextmanager
     def accumulate(self, *models: torch.nn.Module) -> Iterator[None]:
@@ -217,7 +217,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             with super().accumulate(*models):
                 yield
             return
-        self.sync_gradients = all(map(_host.is_last_micro_batch, divided))
+        self.sync_gradients = all(map(_frameworks.is_last_micro_batch, divided))
         try:
             yield
         finally:
@@ -313,7 +313,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 elif self.num_processes > 1:
                     warnings.warn("scape: even_batches needs a map-style dataset", stacklevel=3)
             if not (self.even_batches if even_batches is None else even_batches):
-                schedulers = [*filter(_host.can_catch_up, (s.scheduler for s in self._schedulers))]
+                schedulers = [
+                    *filter(_frameworks.can_catch_up, (s.scheduler for s in self._schedulers))
+                ]
                 stack.enter_context(Join([o.optimizer for o in prepared], scheduler=schedulers))
             yield
 
@@ -374,14 +376,14 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 prepared.file_to_load = None
         untrained_models.load(self._untrained_rank_local(), folders[0])
         for prepared in self._prepared_optimizers():
-            _host.deliver_after_load(prepared.optimizer)
+            _frameworks.deliver_after_load(prepared.optimizer)
         return result
 
     def end_training(self) -> None:
         """Applies any pending delayed weight update, then ends the run as Accelerate does."""
         for prepared in self._prepared_optimizers():
-            if _host.in_flight(prepared.optimizer):
-                _host.warn(
+            if _frameworks.in_flight(prepared.optimizer):
+                _frameworks.warn(
                     prepared.optimizer,
                     "a model that was saved before end_training() lacks the last delayed step; "
                     "call optimizer.deliver() on all ranks after that step",
@@ -391,7 +393,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     def _deliver(self) -> None:
         for prepared in self._prepared_optimizers():
-            _host.deliver_at_end(prepared.optimizer)
+            _frameworks.deliver_at_end(prepared.optimizer)
 
     def _optimizer_files(
         self, folder: rank_files.Location
@@ -462,8 +464,8 @@ def _end_of(scheduler: Any) -> int | None:
 
 def _stop_broadcasting_buffers(optimizer: SparseOptimizer) -> None:
     """Applies DDP's broadcast_buffers=False to a SparseOptimizer that the script built itself."""
-    if _host.stop_broadcasting_buffers(optimizer):
-        _host.warn(
+    if _frameworks.stop_broadcasting_buffers(optimizer):
+        _frameworks.warn(
             optimizer,
             "broadcast_buffers=False applies from now on, but the optimizer has already given "
             "all ranks rank 0's buffers; pass it to the optimizer's constructor too",

@@ -15,8 +15,8 @@ from lightning.pytorch.core.optimizer import _MockOptimizer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
-from .. import _host
-from .._host import RankLocal, own_tensors, rank_files, restore_rank_local, warn_of_rank_0
+from .. import _frameworks
+from .._frameworks import RankLocal, own_tensors, rank_files, restore_rank_local, warn_of_rank_0
 from .._torch.internals import DDP_LIST
 from ..optimizer import SparseOptimizer
 from ._shared.clipping import DeferredClipping
@@ -45,10 +45,10 @@ def _deliver_keeping_zeros(optimizer: SparseOptimizer) -> None:
     After an early stop, the pruning hooks have already run, and cannot be called again outside
     their batch. A tensor that is entirely zero counts as untrained rather than pruned.
     """
-    groups = optimizer.param_groups if _host.in_flight(optimizer) else []
+    groups = optimizer.param_groups if _frameworks.in_flight(optimizer) else []
     weights = [p.detach() for group in groups for p in group["params"] if p.requires_grad]
     pruned = [(weight, weight == 0) for weight in weights if weight.any() and not weight.all()]
-    _host.deliver_at_end(optimizer)
+    _frameworks.deliver_at_end(optimizer)
     for weight, zeros in pruned:
         weight.masked_fill_(zeros, 0)
 
@@ -127,7 +127,7 @@ class ScapeStrategy(CheckpointingStrategy):
         callbacks = self.lightning_module.trainer.callbacks
         for optimizer in self._clippings:
             follow_run_length(optimizer, self._run_length)
-            _host.deliver_after_load(optimizer)
+            _frameworks.deliver_after_load(optimizer)
             if any(isinstance(callback, ThroughputMonitor) for callback in callbacks):
                 warn_of_device_wait(optimizer, "ThroughputMonitor", "remove that callback")
         self.lightning_module.trainer.fit_loop.on_run_end = self._end_run
@@ -254,7 +254,7 @@ class ScapeStrategy(CheckpointingStrategy):
         self._clippings[optimizer].warn_if_clipped_locally()
         self._clippings[optimizer].finish()
         # Apply the last delayed weight update before Lightning validates and saves.
-        if _host.in_flight(optimizer) and self._is_last_step():
+        if _frameworks.in_flight(optimizer) and self._is_last_step():
             optimizer.deliver()
         return result
 
@@ -280,7 +280,7 @@ class ScapeStrategy(CheckpointingStrategy):
         # Detach the optimizers, or their hooks would consume the gradients of later backward
         # passes.
         for optimizer in self._converted:
-            _host.stop_taking_gradients(optimizer)
+            _frameworks.stop_taking_gradients(optimizer)
         self._clippings, self._converted = {}, []
         super().teardown()
 

@@ -16,8 +16,8 @@ from transformers.trainer_callback import CallbackHandler
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from transformers.utils import check_torch_load_is_safe
 
-from .. import _host
-from .._host import rank_files, restore_rank_local, warn_of_rank_0
+from .. import _frameworks
+from .._frameworks import rank_files, restore_rank_local, warn_of_rank_0
 from ._shared.conversion import Conversion, repoint
 from ._shared.device_waits import is_frequent, warn_of_device_wait
 from ._shared.freed_gradients import allowing_gradients, refusing_gradients
@@ -48,13 +48,13 @@ class GuardedCallbacks(CallbackHandler):  # type: ignore[misc]
         sparse = self.optimizer.optimizer
         if event == "on_optimizer_step" and state.global_step + 1 >= state.max_steps:
             with allowing_gradients():
-                _host.deliver_at_end(sparse)
+                _frameworks.deliver_at_end(sparse)
         for callback in self.callbacks:
             single = copy.copy(self)
             single.callbacks = [callback]
             call = partial(CallbackHandler.call_event, single, event, args, state, control, **more)
             is_built_in = type(callback).__module__.startswith("transformers.")
-            control = call() if is_built_in else _host.run_step_hook(sparse, call)
+            control = call() if is_built_in else _frameworks.run_step_hook(sparse, call)
         return control
 
 
@@ -164,7 +164,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         """Restores rank-local tensors from the optimizer's file; the model's has only rank 0's."""
         if not isinstance(self.optimizer, PreparedOptimizer):
             return
-        if not (own := _host.rank_local_tensors(self.optimizer.optimizer)):
+        if not (own := _frameworks.rank_local_tensors(self.optimizer.optimizer)):
             return
         file = Path(checkpoint, OPTIMIZER_NAME)
         state = rank_files.located(_read(file, mmap=True), file) if file.is_file() else {}
@@ -179,7 +179,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 self._restore_rank_local(checkpoint)
             return
         self.optimizer.load_state_dict(rank_files.located(_read(files[0]), files[0]))
-        _host.deliver_after_load(self.optimizer.optimizer)
+        _frameworks.deliver_after_load(self.optimizer.optimizer)
         self.lr_scheduler.load_state_dict(_read(files[1]))
 
 

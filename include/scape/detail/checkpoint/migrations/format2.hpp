@@ -23,10 +23,10 @@
 #include <string_view>
 #include <vector>
 
+#include <scape/detail/arithmetic/mask_ranges.hpp>
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/migrations/fnv_records.hpp>
 #include <scape/detail/geometry/buckets.hpp>
-#include <scape/detail/mask/mask_ranges.hpp>
 #include <scape/error.hpp>
 #include <scape/layout.hpp>
 

@@ -13,7 +13,7 @@ import re
 import uuid
 import zipfile
 
-from ..._host import rank_files
+from ..._frameworks import rank_files
 
 
 class CheckpointFiles:

@@ -13,8 +13,8 @@ from contextlib import contextmanager
 
 import torch
 
-from ... import _host
-from ..._host import GradientWatch
+from ... import _frameworks
+from ..._frameworks import GradientWatch
 from ..._torch import internals
 from ...optimizer import SparseOptimizer
 
@@ -29,7 +29,7 @@ class DeferredClipping:
         over each gradient before it is freed.
         """
         self._optimizer = optimizer
-        self._estimate = _host.NormEstimate(optimizer, of_freed=with_norm)
+        self._estimate = _frameworks.NormEstimate(optimizer, of_freed=with_norm)
         self._limit_is_announced = self._norm_is_late = False
         self._norm: torch.Tensor | None = None
         self._limit: float | None = None  # the limit in effect while a request is pending
@@ -45,7 +45,7 @@ class DeferredClipping:
 
     def has_taken_gradients(self) -> bool:
         """Whether overlap_backward has freed gradients that the next step is to apply."""
-        return _host.in_step(self._optimizer)
+        return _frameworks.in_step(self._optimizer)
 
     @contextmanager
     def announcing(self, max_norm: float | None) -> Iterator[None]:
@@ -83,7 +83,7 @@ class DeferredClipping:
         self._gradients.mark(self._on_new_gradients)
 
     def _warn_of_spikes(self, max_norm: float) -> None:
-        if not (self._warned_of_spikes or _host.is_lossless(self._optimizer)):
+        if not (self._warned_of_spikes or _frameworks.is_lossless(self._optimizer)):
             self._warned_of_spikes = True
             warnings.warn(
                 "scape: with overlap_backward, a limit that comes after the backward pass clips "
@@ -102,10 +102,12 @@ class DeferredClipping:
         With a delay, only the run's first step is estimated.
         """
         self.check()
-        self._norm_is_late = _host.delays(self._optimizer) or _host.is_joinable(self._optimizer)
+        self._norm_is_late = _frameworks.delays(self._optimizer) or _frameworks.is_joinable(
+            self._optimizer
+        )
         if self._norm_is_late:
             self.request(math.inf)  # the step computes the norm only if it has a limit
-        has_norm = _host.has_norm(self._optimizer) or _host.is_joinable(self._optimizer)
+        has_norm = _frameworks.has_norm(self._optimizer) or _frameworks.is_joinable(self._optimizer)
         self._norm = None if self._norm_is_late and has_norm else self._estimate()
         if self._norm is None and self._norm_is_late:
             self._norm = self._optimizer.gradient_norm()
@@ -130,7 +132,11 @@ class DeferredClipping:
         optimizer, norm = self._optimizer, self._norm
         if norm is not None and self._norm_is_late:
             norm.copy_(optimizer.gradient_norm())
-        elif norm is not None and optimizer.max_grad_norm and _host.is_lossless(self._optimizer):
+        elif (
+            norm is not None
+            and optimizer.max_grad_norm
+            and _frameworks.is_lossless(self._optimizer)
+        ):
             norm.copy_(torch.where(norm.isfinite(), optimizer.gradient_norm(), norm))
         self.withdraw()
 
@@ -151,13 +157,13 @@ class DeferredClipping:
     def _on_new_gradients(self, cleared: bool) -> None:
         if cleared and not self.has_taken_gradients():
             if self._norm is not None and self._norm_is_late:
-                _host.note_skip_by_norm(self._optimizer)
+                _frameworks.note_skip_by_norm(self._optimizer)
             self.withdraw()
             return
         self._norm = None
         if self._limit is not None:
             self._gradients.mark(self._on_new_gradients)
-            _host.warn(
+            _frameworks.warn(
                 self._optimizer,
                 "a backward pass adds to gradients that were to be clipped. scape clips in the "
                 "step, so the limit applies to their sum; clip after the last backward pass",

@@ -10,8 +10,8 @@ from typing import Any, Callable
 
 import torch
 
-from ... import _host
-from ..._host import entries_of
+from ... import _frameworks
+from ..._frameworks import entries_of
 from ..._torch import internals
 from ...amp import GradScaler
 from ...optimizer import SparseOptimizer
@@ -112,9 +112,9 @@ class Conversion:
             set_undamped_warm_up(options, steps)
         sparse: SparseOptimizer = self._class.from_optimizer(optimizer, **options)
         if steps is not None:
-            _host.set_run_length(sparse, steps)
+            _frameworks.set_run_length(sparse, steps)
         internals.track_steps(sparse)
-        _host.warn_of_rank_local_shapes(sparse)
+        _frameworks.warn_of_rank_local_shapes(sparse)
         if derived and steps is not None and self._total_steps is None:
             _follow_the_framework.add(sparse)
         return sparse
@@ -126,7 +126,7 @@ def follow_run_length(optimizer: SparseOptimizer, total_steps: Callable[[], int 
     not set by the user or a recipe.
     """
     if optimizer in _follow_the_framework and (steps := total_steps()) is not None:
-        _host.set_run_length(optimizer, steps)
+        _frameworks.set_run_length(optimizer, steps)
 
 
 def repoint(scheduler: Any, optimizer: torch.optim.Optimizer) -> None:

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from ... import _host
+from ... import _frameworks
 from ...optimizer import SparseOptimizer
 
 # Synchronizing the GPU only once in this many steps preserves most of the speedup from `delay`.
@@ -19,8 +19,8 @@ def warn_of_device_wait(optimizer: SparseOptimizer, setting: str, remedy: str) -
     """Warns that `setting` synchronizes the GPU and so defeats `delay`. The warning comes once per
     optimizer and setting, and only for an optimizer that has a delay and sends over NCCL.
     """
-    if _host.has_delay(optimizer) and _host.carrier_of(optimizer).type == "cuda":
-        _host.warn(
+    if _frameworks.has_delay(optimizer) and _frameworks.carrier_of(optimizer).type == "cuda":
+        _frameworks.warn(
             optimizer,
             f"{setting} synchronizes the whole GPU, which waits for the delayed step, so delay=1 "
             f"hides less of the network's time, or none; {remedy}",

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
-from ... import _host
+from ... import _frameworks
 from ..._torch import internals
 from ...optimizer import SparseOptimizer
 
@@ -32,8 +32,8 @@ class _Guard(TorchFunctionMode):  # type: ignore[misc]
 
     def _expect_kept(self, tensor: torch.Tensor) -> None:
         # A callback that skips the step by zero_grad() has emptied it, and misses no gradient.
-        for optimizer in filter(_host.in_step, self._optimizers):
-            name = _host.synced_name(optimizer, tensor)
+        for optimizer in filter(_frameworks.in_step, self._optimizers):
+            name = _frameworks.synced_name(optimizer, tensor)
             if name is not None and tensor.requires_grad:
                 raise RuntimeError(
                     f"scape: {self._hook} uses the gradient of '{name}', which "

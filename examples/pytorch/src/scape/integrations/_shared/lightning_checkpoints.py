@@ -15,7 +15,7 @@ from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.utilities import rank_zero_warn
 
-from ..._host import rank_files, saved_residual_bytes
+from ..._frameworks import rank_files, saved_residual_bytes
 from ...optimizer import SparseOptimizer
 from .checkpoint_files import CheckpointFiles
 from .saving import _expect_saveable, state_to_save, whole_state

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
-from ..._host import TORCH_FLAGS, Preset
+from ..._frameworks import TORCH_FLAGS, Preset
 from ...optimizer import SparseAdamW, SparseOptimizer
 
 

@@ -9,8 +9,8 @@ from typing import Any, Callable
 import torch
 from accelerate.optimizer import AcceleratedOptimizer
 
-from ... import _host
-from ..._host import rank_files
+from ... import _frameworks
+from ..._frameworks import rank_files
 from ...optimizer import SparseOptimizer
 from .clipping import DeferredClipping
 from .conversion import share_loss_scale
@@ -38,15 +38,15 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
             return
         self.clipping.check()
         self.clipping.warn_if_clipped_locally()
-        only_step_can_tell = self.optimizer.overlap_backward or _host.delays(self.optimizer)
-        only_step_can_tell |= _host.is_joinable(self.optimizer)
+        only_step_can_tell = self.optimizer.overlap_backward or _frameworks.delays(self.optimizer)
+        only_step_can_tell |= _frameworks.is_joinable(self.optimizer)
         super().step(closure)
         if self.scaler is not None and only_step_can_tell:
-            self._is_overflow = bool(_host.skipped(self.optimizer))
+            self._is_overflow = bool(_frameworks.skipped(self.optimizer))
         elif self._is_overflow:
             self._left_out += 1
         self.clipping.finish()
-        if _host.calls(self.optimizer) + self._left_out == self.total_steps:
+        if _frameworks.calls(self.optimizer) + self._left_out == self.total_steps:
             self.deliver()
 
     def deliver(self) -> None:

@@ -16,8 +16,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ... import _host
-from ..._host import expect_in_memory, rank_files
+from ... import _frameworks
+from ..._frameworks import expect_in_memory, rank_files
 from ..._torch import c10d
 from ...optimizer import SparseOptimizer
 
@@ -51,7 +51,7 @@ def state_to_save(
 def _may_write_rank_files(optimizer: SparseOptimizer, consolidate: bool | None) -> bool:
     if consolidate or dist.get_world_size() == 1:
         return False
-    has_all_ranks = bool(len(_host.replica_ranks(optimizer)) == dist.get_world_size())
+    has_all_ranks = bool(len(_frameworks.replica_ranks(optimizer)) == dist.get_world_size())
     if consolidate is False and not has_all_ranks:
         raise ValueError("scape: consolidate_checkpoints=False needs a process_group of all ranks")
     return has_all_ranks
@@ -73,13 +73,13 @@ def _expect_saveable(
     wait_for_all_ranks()
     try:
         for optimizer in optimizers:
-            _host.expect_saveable(optimizer)
+            _frameworks.expect_saveable(optimizer)
             if not _may_write_rank_files(optimizer, consolidate):
-                _host.expect_consolidation(optimizer, dist.get_rank() if writes else 0)
+                _frameworks.expect_consolidation(optimizer, dist.get_rank() if writes else 0)
         expect_in_memory(other_tensors or {})
     except Exception as e:  # any error must be reported to the other ranks
         rank = dist.get_rank()
-        _meet(f"scape: rank {rank} cannot save: {_host.without_prefix(e, rank)}")
+        _meet(f"scape: rank {rank} cannot save: {_frameworks.without_prefix(e, rank)}")
         raise
     _meet()
     if consolidate is False and folder is not None and dist.get_world_size() > 1:

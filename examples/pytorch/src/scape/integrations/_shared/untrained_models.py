@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from ..._host import LocalState, encode, warn_of_rank_0
+from ..._frameworks import LocalState, encode, warn_of_rank_0
 
 
 def _file(folder: str | Path) -> Path:

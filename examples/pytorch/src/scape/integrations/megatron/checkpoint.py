@@ -29,8 +29,8 @@ from megatron.core.dist_checkpointing.mapping import (
 from megatron.core.dist_checkpointing.strategies.torch import _get_filesystem_reader
 from megatron.core.optimizer.optimizer import MegatronOptimizer
 
-from ... import _host
-from ..._host import KEY, find_parts, rank_of, ranks_to_load, replicas_in
+from ... import _frameworks
+from ..._frameworks import KEY, find_parts, rank_of, ranks_to_load, replicas_in
 from ...optimizer import SparseOptimizer
 from .adam_entries import AdamEntries, saved_groups, steps_of
 
@@ -88,7 +88,7 @@ class _Request:
         assert self._section.optimizer is not None
         saved = serialization.load_tensors_metadata(_directory)
         sizes = {k[len(prefix) :]: v.global_shape for k, v in saved.items() if k.startswith(prefix)}
-        own = _host.replica_key(self._section.optimizer)
+        own = _frameworks.replica_key(self._section.optimizer)
         if ranks := set(ranks_to_load(sizes, own)):
             wanted = {key: size for key, size in sizes.items() if rank_of(key) in ranks}
             if replicas_in(wanted)[0].of == own.of:
@@ -132,7 +132,9 @@ def _of_other_replicas(sizes: Mapping[str, Any], prefix: str, replica: int) -> d
     0 requests zero bytes of each part, so that a strict load does not report it as unused.
     """
     reader = _get_filesystem_reader(_directory)
-    stored = _host.stored_entries(reader, reader.read_metadata(), [prefix + key for key in sizes])
+    stored = _frameworks.stored_entries(
+        reader, reader.read_metadata(), [prefix + key for key in sizes]
+    )
     if len(stored) < len(sizes):
         return {"parts": _sharded(_empty(sizes), prefix, replica)}
     parts = {key: LocalNonpersistentObject(stored[prefix + key]) for key in sizes}
@@ -155,10 +157,10 @@ def _parts_of(optimizer: SparseOptimizer) -> dict[str, torch.Tensor]:
     parts = {**(find_parts(optimizer.state_dict()["state"]) or {})}
     del parts["ranks"]
     parts = {key: entry for key, entry in parts.items() if not key.endswith("-deferred")}
-    if _host.has_delay(optimizer):
-        _host.pad_records(parts)
+    if _frameworks.has_delay(optimizer):
+        _frameworks.pad_records(parts)
     key = next(key for key in parts if key.endswith("-notes"))
-    room = sum(len(name) + 256 for name in _host.parameter_names(optimizer))
+    room = sum(len(name) + 256 for name in _frameworks.parameter_names(optimizer))
     room += 2048 * len(optimizer.param_groups)
     parts[key] = torch.cat([parts[key], parts[key].new_zeros(max(room - len(parts[key]), 0))])
     return parts
@@ -220,7 +222,7 @@ class Checkpoints:
         """Returns the dense optimizer's step count, which Megatron uses for all parameters."""
         optimizer = self._sections[0].optimizer
         assert optimizer is not None
-        return _host.steps_taken(optimizer)
+        return _frameworks.steps_taken(optimizer)
 
     @staticmethod
     def _chained(states: list[dict[str, Any]]) -> dict[Any, Any]:
@@ -265,4 +267,4 @@ def _restore(
     optimizer.load_state_dict({"state": adam, "param_groups": groups})
     numbered = enumerate(section.parameters())
     masters = {p: entries[i]["master"] for i, p in numbered if "master" in entries[i]}
-    _host.set_master_weights(optimizer, masters)
+    _frameworks.set_master_weights(optimizer, masters)

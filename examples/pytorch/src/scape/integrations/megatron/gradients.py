@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from megatron.core import rerun_state_machine as reruns
 
-from ... import _host
+from ... import _frameworks
 from ..._torch.internals import version_of
 from ...optimizer import SparseOptimizer
 
@@ -31,7 +31,7 @@ _WRITERS = {
 
 
 def reading_main_grad(kind: type[SparseOptimizer]) -> type[SparseOptimizer]:
-    return _host.reading_gradients(kind, "main_grad")
+    return _frameworks.reading_gradients(kind, "main_grad")
 
 
 def is_tied(p: torch.Tensor) -> bool:
@@ -191,7 +191,7 @@ class Handover:
         for p in parameters:
             if p in self._early and p not in self._given and (owner := self._early[p]()):
                 self._given[p] = p.main_grad, version_of(p.main_grad)
-                _host.add_gradient(owner, p)
+                _frameworks.add_gradient(owner, p)
 
     def _finish(self, group: Any, force_all_reduce: bool = False) -> None:
         """Replaces finish_grad_sync. It reduces nothing, but keeps Megatron's check of this rank's

@@ -13,8 +13,8 @@ from megatron.core import optimizer as megatron
 from megatron.core.optimizer.optimizer import MegatronOptimizer, ProxyDict
 from megatron.core.process_groups_config import ProcessGroupCollection
 
-from ... import _host
-from ..._host import expect_agreement
+from ... import _frameworks
+from ..._frameworks import expect_agreement
 from ..._torch import internals
 from ...optimizer import SparseOptimizer
 from .._shared.device_waits import warn_of_device_wait
@@ -54,7 +54,7 @@ def get_megatron_optimizer(
     error = None
     try:
         options = Options(scape, with_nodes=True)
-        _host.check_request(options.arguments.get("ranks_per_node", 1))
+        _frameworks.check_request(options.arguments.get("ranks_per_node", 1))
         groups = pg_collection or ProcessGroupCollection.use_mpu_process_groups()
         expect_supported(config, model_chunks, groups, options)
         options.set_recipe(delivers=False, obstacles={})
@@ -167,7 +167,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         owners = {p: s.optimizer for s in self._sections if s.optimizer for p in s.parameters()}
         self._handover = Handover(chunks, {p: owners[p] for p in early if overlaps})
         self.optimizer.register_step_pre_hook(self._handover.begin_step)
-        _host.after_each_step(self.optimizer, self._handover.end_step)
+        _frameworks.after_each_step(self.optimizer, self._handover.end_step)
         self._loss_scale = torch.ones(1, device=dense.parameters()[0].device)
         self._all_ranks = first.dp_cp_group, first.tp_group, first.pp_group
         self._clip_grad, self._just_loaded = config.clip_grad, True
@@ -230,12 +230,12 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         flags = largest.new_full((2,), self._handover.has_sent())
         flags[0] = ~largest.isfinite().all()
         for group in self._all_ranks:
-            _host.maximum_over(group, flags)
+            _frameworks.maximum_over(group, flags)
         found, sent = map(bool, flags.tolist())
         if found and sent:
             self.step_with_ready_grads()
             self._handover.ended_early = True
-            self._has_reported_skip = _host.in_flight(self.optimizer)
+            self._has_reported_skip = _frameworks.in_flight(self.optimizer)
         return found
 
     def step_with_ready_grads(self) -> bool:
@@ -249,15 +249,15 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         self._follow_clip_grad()
         self.optimizer.step()
         # Megatron-LM sets the timers after it has made the optimizer, so the first step checks.
-        if self._just_loaded and _host.has_delay(self.optimizer):
+        if self._just_loaded and _frameworks.has_delay(self.optimizer):
             run = _pretrain_global("_GLOBAL_RUN_CONFIG")
             for setting, remedy in device_waits(self._model_config, run):
                 warn_of_device_wait(self.optimizer, setting, remedy)
         self._just_loaded = False
-        if _host.in_flight(self.optimizer) and _ends_pretrain():
+        if _frameworks.in_flight(self.optimizer) and _ends_pretrain():
             self.deliver()
         reported, self._has_reported_skip = self._has_reported_skip, False
-        return reported or not _host.skipped(self.optimizer).item()
+        return reported or not _frameworks.skipped(self.optimizer).item()
 
     def deliver(self) -> None:
         """Applies the pending delayed weight update; see scape.SparseAdamW.deliver. Under
@@ -307,7 +307,9 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         self._just_loaded = True
         for section in self._sections:
             if section.optimizer is not None:
-                _host.set_master_weights(section.optimizer, {p: p for p in section.parameters()})
+                _frameworks.set_master_weights(
+                    section.optimizer, {p: p for p in section.parameters()}
+                )
 
     def sharded_state_dict(
         self,
@@ -327,7 +329,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         """Restores the result of dist_checkpointing.load. Load the model's weights first."""
         self._handover.expect_none_sent("load_state_dict()")
         self._checkpoints.restore(state_dict)
-        _host.deliver_after_load(self.optimizer)
+        _frameworks.deliver_after_load(self.optimizer)
         self._just_loaded = True
 
     def state_dict(self, *_: object, **__: object) -> NoReturn:

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch.distributed.tensor import DTensor
 
-from ..._host import plain
+from ..._frameworks import plain
 from ..._torch import internals
 
 Weights = Callable[[], Sequence[torch.Tensor]]

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import torch.distributed as dist
 
-from ... import _host
+from ... import _frameworks
 from ...optimizer import SparseOptimizer
 from ._copies import Copy
 from ._objects import Stateful, StateObjects
@@ -47,7 +47,7 @@ class _Label(NamedTuple):
     step: int
     digests: list[bytes]
     job: int | None
-    overflows: _host.Overflows
+    overflows: _frameworks.Overflows
     is_running: bool
 
 
@@ -62,7 +62,7 @@ class History:
         self._optimizer, self._objects = optimizer, StateObjects(optimizer, objects)
         self._snapshots: list[_Snapshot] = []
         self._arrived: list[tuple[_Label, _Snapshot]] = []
-        self._run = _host.run_of(optimizer)
+        self._run = _frameworks.run_of(optimizer)
         self._is_in_loop = self._has_attempted = self._has_joined = False
         self._is_from_run = self._is_held = self._is_cut_short = False
         self._began_at: int | None = None
@@ -124,13 +124,13 @@ class History:
         self._take_snapshot()
 
     def _next_step(self) -> int:
-        return _host.calls(self._optimizer)
+        return _frameworks.calls(self._optimizer)
 
     def _may_be_inconsistent(self, group: dist.ProcessGroup | None) -> bool:
-        return self._is_cut_short or _host.may_deliver_garbage(group)
+        return self._is_cut_short or _frameworks.may_deliver_garbage(group)
 
     def _can_repeat(self) -> bool:
-        has_loaded = self._run != _host.run_of(self._optimizer)
+        has_loaded = self._run != _frameworks.run_of(self._optimizer)
         return self._is_in_loop and not (has_loaded or self._objects.follows_step)
 
     def _take_snapshot(self) -> None:
@@ -140,22 +140,24 @@ class History:
         states = self._objects.read()
         # Keep the previous snapshot too if the previous step can still be rolled back: it may be a
         # delayed step in flight, or may have failed on another rank of this replica.
-        needs_last = _host.delays(optimizer) or dist.get_world_size() > 1
+        needs_last = _frameworks.delays(optimizer) or dist.get_world_size() > 1
         kept = [s for s in old if s.step < step and needs_last and self._can_repeat()][-1:]
         spare = next((s.copies for s in old if s not in kept), [])
         copies = [state.copy(memory) for state, memory in zip_longest(states, spare)]
-        self._snapshots, self._run = [*kept, _Snapshot(step, copies)], _host.run_of(optimizer)
+        self._snapshots, self._run = [*kept, _Snapshot(step, copies)], _frameworks.run_of(optimizer)
         self._is_in_loop, self._failures = True, 0
         self._has_attempted = self._is_held = self._is_from_run = self._is_cut_short = False
 
     # Moving snapshots between replicas during a regroup
 
-    def transfer(self) -> _host.ScriptTransfer:
+    def transfer(self) -> _frameworks.ScriptTransfer:
         """Returns the callbacks with which regroup() moves the snapshots. Call load() after the
         regroup has succeeded. Collective within the replica."""
         every = of_all_ranks([snapshot.step for snapshot in self._snapshots])
         common = [s for s in self._snapshots if all(s.step in steps for steps in every)]
-        return _host.ScriptTransfer(partial(self._offer, common or self._snapshots), self._move)
+        return _frameworks.ScriptTransfer(
+            partial(self._offer, common or self._snapshots), self._move
+        )
 
     def load(self, loss_scale: float = 0) -> None:
         """Loads the snapshot that the regroup chose. A nonzero `loss_scale` is written to the
@@ -170,18 +172,18 @@ class History:
     def settle(self) -> None:
         """After a failure, rolls the objects back to the optimizer's step, so that a replica that
         leaves without a handover can save a consistent checkpoint. Does not communicate."""
-        if self._has_joined and self._can_repeat() and _host.failed(self._optimizer):
-            step = _host.updates(self._optimizer)
+        if self._has_joined and self._can_repeat() and _frameworks.failed(self._optimizer):
+            step = _frameworks.updates(self._optimizer)
             known = [*self._snapshots, *(snapshot for _, snapshot in self._arrived)]
             if fitting := [snapshot for snapshot in known if snapshot.step <= step]:
                 self._restore(max(fitting, key=lambda snapshot: snapshot.step), (False, False))
 
     def _offer(self, snapshots: Sequence[_Snapshot]) -> list[_Label]:
-        rest = None, _host.overflows(self._optimizer), self._has_joined
+        rest = None, _frameworks.overflows(self._optimizer), self._has_joined
         own = [_Label(s.step, [copy.digest for copy in s.copies], *rest) for s in snapshots]
         return [*own, *(label for label, _ in self._arrived)]
 
-    def _move(self, route: _host.ScriptRoute) -> None:
+    def _move(self, route: _frameworks.ScriptRoute) -> None:
         """Sends each object of the leader's snapshot to the ranks that lack an identical copy.
         Collective."""
         comm, source = route.comm, route.source
@@ -213,11 +215,15 @@ class History:
             self._objects.load(self._snapshots[-1].copies)
             raise
 
-    def _restore(self, snapshot: _Snapshot, overflows: _host.Overflows) -> None:
+    def _restore(self, snapshot: _Snapshot, overflows: _frameworks.Overflows) -> None:
         optimizer = self._optimizer
         self._objects.load(snapshot.copies)
         if not self._objects.follows_step:
-            _host.repeat_from(optimizer, snapshot.step, overflows)
+            _frameworks.repeat_from(optimizer, snapshot.step, overflows)
         self._snapshots, self._arrived = [snapshot._replace(step=self._next_step())], []
-        self._run, self._is_in_loop, self._has_attempted = _host.run_of(optimizer), True, False
+        self._run, self._is_in_loop, self._has_attempted = (
+            _frameworks.run_of(optimizer),
+            True,
+            False,
+        )
         self._began_at, self._is_cut_short = self._next_step(), False

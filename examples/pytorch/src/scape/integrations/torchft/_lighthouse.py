@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 
 from torchft.coordination import LighthouseClient
 
-from ..._host import MOST_STEPS_APART
+from ..._frameworks import MOST_STEPS_APART
 from . import _roster as roster
 from . import network
 from ._report import FORMAT, HOST, Report, decode

@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Sequence
 
-from ..._host import MOST_STEPS_APART
+from ..._frameworks import MOST_STEPS_APART
 from . import network
 from ._beacon import Watch
 from ._lighthouse import Lighthouse

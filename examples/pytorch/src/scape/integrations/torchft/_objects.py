@@ -19,7 +19,7 @@ from typing import Any, Protocol, runtime_checkable
 import torch
 from torch.amp import GradScaler
 
-from ... import _host
+from ... import _frameworks
 from ..._torch import scaler as scaler_internals
 from ...optimizer import SparseOptimizer
 from ._copies import Copy, Decoder, Encoder, needs_pickle
@@ -99,7 +99,7 @@ class _Options:
 
     def load_state_dict(self, state: Any) -> None:
         self._optimizer.max_grad_norm, options = state
-        _host.set_options(self._optimizer.param_groups, options)
+        _frameworks.set_options(self._optimizer.param_groups, options)
 
 
 class StateObjects:
@@ -112,7 +112,7 @@ class StateObjects:
 
     def __init__(self, optimizer: SparseOptimizer, objects: Iterable[Stateful]) -> None:
         given = checked(objects)
-        self._optimizer, self._optimizers = optimizer, _host.stepped_by(optimizer)
+        self._optimizer, self._optimizers = optimizer, _frameworks.stepped_by(optimizer)
         self.classes = f"[{', '.join(type(each).__name__ for each in given)}]"
         self.follows_step = all(hasattr(each, "_scape_follows_step") for each in given)
         groups = {id(each.param_groups) for each in self._optimizers}
@@ -156,21 +156,24 @@ class StateObjects:
                 except torch.cuda.OutOfMemoryError:
                     raise
                 except Exception as error:
+                    cause = _frameworks.without_prefix(error)
                     raise ValueError(
                         f"scape: this replica is refused: {name} cannot load the state of the "
-                        f"run's replicas ({type(error).__name__}: {_host.without_prefix(error)})"
+                        f"run's replicas ({type(error).__name__}: {cause})"
                     ) from error
 
     def set_loss_scale(self, scale: float) -> None:
         """Sets the scale of all GradScalers in `state`, and of the one that steps the optimizer."""
-        for scaler in filter(None, {*self._scalers, _host.health(self._optimizer).scaler}):
+        for scaler in filter(None, {*self._scalers, _frameworks.health(self._optimizer).scaler}):
             scaler.load_state_dict({**scaler.state_dict(), "scale": scale})
 
     def allow_updates(self) -> None:
         """Makes scaler.update() legal even though a failure ended the attempt() block before
         scaler.step() had completed."""
         for scaler in self._scalers:
-            scaler_internals.allow_update(scaler, self._optimizer, _host.device_of(self._optimizer))
+            scaler_internals.allow_update(
+                scaler, self._optimizer, _frameworks.device_of(self._optimizer)
+            )
 
     def _note_pickled(self, own: Sequence[Encoder]) -> None:
         """Records which objects need pickle on this rank, and warns once about each. A peer's copy
@@ -198,7 +201,10 @@ class StateObjects:
             # Copy a module without trained parameters in full, even if it is part of the model. It
             # may be a moving average of the weights.
             return []
-        model, own = _host.model_of(self._optimizer), _host.rank_local_tensors(self._optimizer)
+        model, own = (
+            _frameworks.model_of(self._optimizer),
+            _frameworks.rank_local_tensors(self._optimizer),
+        )
         return [*listed, *(() if model is None else model.parameters()), *own.values()]
 
 

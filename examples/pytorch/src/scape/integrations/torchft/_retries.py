@@ -6,7 +6,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection
 
-from ..._host import MOST_STEPS_APART
+from ..._frameworks import MOST_STEPS_APART
 
 MOST_DOUBLINGS = 5
 MOST_TRIES = 8

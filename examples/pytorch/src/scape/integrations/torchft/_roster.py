@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from ..._host import MOST_STEPS_APART
+from ..._frameworks import MOST_STEPS_APART
 from ._report import Report, digest
 from ._retries import MOST_DOUBLINGS
 

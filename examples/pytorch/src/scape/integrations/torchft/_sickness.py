@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from ... import _host
+from ... import _frameworks
 from ...optimizer import SparseOptimizer
 from .delegate import log
 from .replica import of_all_ranks
@@ -14,7 +14,7 @@ from .replica import of_all_ranks
 def why_dropped(optimizer: SparseOptimizer) -> str:
     """Returns the reason why this replica must leave the run, or "" if it may stay. Raises
     RuntimeError if the whole run must stop. Collective within the replica."""
-    health = _host.health(optimizer)
+    health = _frameworks.health(optimizer)
     verdicts = of_all_ranks((health.hopeless, health.dropped))
     if hopeless := max(verdict[0] for verdict in verdicts):
         raise RuntimeError(f"scape: the run stops, since {hopeless}")

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from ... import _host
+from ... import _frameworks
 from . import _handover, network
 from . import _roster as roster
 from ._beacon import Beacon
@@ -61,7 +61,7 @@ def _failure(reason: str) -> Ended:
 
 class _Group(NamedTuple):
     offer: Offer
-    lifeline: _host.Lifeline
+    lifeline: _frameworks.Lifeline
     server: object  # Keeps the group's TCPStore server alive, if this replica hosts it.
 
 
@@ -188,12 +188,12 @@ class Delegate:
                 self._cut(self._offers, "a replica has not followed the plan for a handover")
         return True
 
-    def lifeline(self, offer: Offer) -> _host.Lifeline:
+    def lifeline(self, offer: Offer) -> _frameworks.Lifeline:
         with self._changed:
             for group in self._groups:
                 if group.offer.number == offer.number:
                     return group.lifeline
-        (ended := _host.Lifeline()).cut("a member has gone before it was made")
+        (ended := _frameworks.Lifeline()).cut("a member has gone before it was made")
         return ended
 
     def joined(self, offer: Offer, places: list[int], step: int = 0) -> None:
@@ -339,7 +339,7 @@ class Delegate:
         self._offers += 1
         offer = Offer(self._offers, plan, plan.names.index(own.name))
         server = self._server if offer.place == 0 else None
-        self._groups.append(_Group(offer, _host.Lifeline(), server))
+        self._groups.append(_Group(offer, _frameworks.Lifeline(), server))
         self._settle(offer)
 
     def _back_off(self, plan: Plan) -> None:

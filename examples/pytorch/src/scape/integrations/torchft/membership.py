@@ -19,8 +19,8 @@ from numbers import Real
 import torch
 import torch.distributed as dist
 
-from ... import _host
-from ..._host import PeerError
+from ... import _frameworks
+from ..._frameworks import PeerError
 from ...optimizer import SparseOptimizer
 from . import _open_files, _sickness, network
 from ._history import History
@@ -53,7 +53,7 @@ def _cause(error: BaseException) -> str:
     """
     while error.__cause__ is not None:
         error = error.__cause__
-    line = _host.without_prefix(error).partition("\n")[0]
+    line = _frameworks.without_prefix(error).partition("\n")[0]
     return line.partition(" This is typically")[0]
 
 
@@ -104,27 +104,27 @@ class Membership:
         pg_options: dist.ProcessGroupNCCL.Options | None = None,
     ) -> None:
         _check_arguments(optimizer, run, timeout)
-        self._pg_options = _host.checked_options("scape: pg_options", pg_options)
+        self._pg_options = _frameworks.checked_options("scape: pg_options", pg_options)
         endpoint = network.endpoint_of(lighthouse)
         self._state = History(optimizer, state)
         self._address = network.address_towards(*endpoint) if address is None else address
         network.listen_on(self._address).close()
         self._optimizer, self._run, self._timeout = optimizer, run, float(timeout)
-        self._device = _host.carrier_of(optimizer)
-        if pg_options is not None and self._device.type != _host.device_of(optimizer).type:
+        self._device = _frameworks.carrier_of(optimizer)
+        if pg_options is not None and self._device.type != _frameworks.device_of(optimizer).type:
             raise ValueError(
                 "scape: pg_options are for NCCL, and this optimizer sends through the host; give "
                 "it transport='nccl', or node_pg_options for the groups within a node"
             )
         # The ranks of this replica that share this rank's process group across the replicas.
-        self._ranks = _host.replica_ranks(optimizer)
+        self._ranks = _frameworks.replica_ranks(optimizer)
         if max(self._ranks) >= dist.get_world_size():
             raise ValueError(
                 "scape: the optimizer's process_group has ranks of other replicas; an optimizer "
                 "has one Membership, and is built on the ranks of its own replica"
             )
-        groups = 1 + (optimizer.overlap_backward or _host.has_delay(optimizer))
-        sizes = groups + _host.has_delay(optimizer), len(self._ranks), dist.get_world_size()
+        groups = 1 + (optimizer.overlap_backward or _frameworks.has_delay(optimizer))
+        sizes = groups + _frameworks.has_delay(optimizer), len(self._ranks), dist.get_world_size()
         room, shortage = min(of_all_ranks(_open_files.room(*sizes)))
         if room < 2:
             raise RuntimeError(shortage)
@@ -139,7 +139,7 @@ class Membership:
         self._process, self._relay = os.getpid(), CutRelay()
         self._kind = kind = {
             "run": repr(run),
-            "the device": _host.device_of(optimizer).type,
+            "the device": _frameworks.device_of(optimizer).type,
             "the transport": "nccl" if self._device.type == "cuda" else "host",
             "the number of ranks per replica": str(dist.get_world_size()),
             "the optimizer's process_group": str(of_all_ranks(self._ranks)[0]),
@@ -159,16 +159,16 @@ class Membership:
         if (text := from_first_rank(error and str(error))) is not None:
             raise error or ConnectionError(text)
         self._relay.start()
-        _host.watch_membership(optimizer, self._wants_change)
-        _host.watch_health(optimizer, len(self._ranks))
+        _frameworks.watch_membership(optimizer, self._wants_change)
+        _frameworks.watch_health(optimizer, len(self._ranks))
         if self._device.type == "cuda":
-            _host.guard_script_collectives()
+            _frameworks.guard_script_collectives()
         atexit.register(self.close)
 
     @property
     def step(self) -> int:
         """The number of the next step, counted from 0. A regroup can lower it by up to two."""
-        return _host.calls(self._optimizer)
+        return _frameworks.calls(self._optimizer)
 
     def steps(self, total: int) -> Iterator[int]:
         """Yields `step` until all replicas have taken `total` steps, or this replica has left.
@@ -194,7 +194,7 @@ class Membership:
             if self.step < total:
                 yield self.step
 
-    @_host.handler
+    @_frameworks.handler
     def attempt(self) -> Iterator[None]:
         """A context manager that ends its block early, without raising, if the optimizer or a
         collective on `group` fails because a replica is lost. The next sync() then regroups."""
@@ -207,7 +207,7 @@ class Membership:
         try:
             yield
         except BaseException as error:
-            if not _host.has_script_lost_peer(error, self.group):
+            if not _frameworks.has_script_lost_peer(error, self.group):
                 raise
             self._note_failure(error)
 
@@ -232,8 +232,8 @@ class Membership:
             self._delegate.note_step()
         self._set_finished(False)
         optimizer = self._optimizer
-        healthy = self.group is not None and not (self._has_failed or _host.failed(optimizer))
-        if healthy and not done and not _host.change_agreed(optimizer):
+        healthy = self.group is not None and not (self._has_failed or _frameworks.failed(optimizer))
+        if healthy and not done and not _frameworks.change_agreed(optimizer):
             self._state.before_step(self.group)
             return False
         self._state.before_change(self.group, failed=not healthy)
@@ -241,13 +241,13 @@ class Membership:
         if healthy and done:
             with self.attempt():
                 optimizer.deliver()
-                _host.expect_sound(optimizer)
+                _frameworks.expect_sound(optimizer)
                 delivered = True
                 self._barrier()
         try:
             dropped = _sickness.why_dropped(optimizer)
             self._is_leaving |= bool(dropped)
-            own = delivered, self._has_failed or _host.failed(optimizer)
+            own = delivered, self._has_failed or _frameworks.failed(optimizer)
             votes = of_all_ranks(own)
             delivered, failed = all(vote[0] for vote in votes), any(vote[1] for vote in votes)
             changed = (failed or not delivered) and self._change(failed, delivered)
@@ -300,26 +300,26 @@ class Membership:
         self._is_finished = finished
 
     def _barrier(self) -> None:
-        _host.maximum_over(self.group, torch.zeros(1, device=self._device))
+        _frameworks.maximum_over(self.group, torch.zeros(1, device=self._device))
 
     def _note_failure(self, error: BaseException) -> None:
         log.warning("scape: waiting for a new group at step %d: %s", self.step, _cause(error))
         self._state.note_failure()
         is_split = dist.get_world_size() > len(self._ranks)
-        if is_split and self._state.has_stepped() and not _host.failed(self._optimizer):
+        if is_split and self._state.has_stepped() and not _frameworks.failed(self._optimizer):
             # The replica's other ranks may already be in the next forward pass, which needs this
             # rank. So only close the group, and all ranks fail together in the next step.
-            _host.close_group(self.group)
+            _frameworks.close_group(self.group)
             return
         self._has_failed = True
-        _host.interrupt(self._optimizer)
+        _frameworks.interrupt(self._optimizer)
 
     def _change(self, failed: bool, done: bool) -> bool:
         """Waits for new groups until this replica has joined one or has left, and returns True.
         Returns False instead if this replica and the others have all finished the run."""
         while True:
             if failed:
-                _host.interrupt(self._optimizer)
+                _frameworks.interrupt(self._optimizer)
             answer = self._wait(failed, done)
             if isinstance(answer, Offer):
                 if failed := not self._join(answer):
@@ -377,10 +377,10 @@ class Membership:
     def _connect(self, offer: Offer) -> dist.ProcessGroup:
         plan, timeout = offer.plan, timedelta(seconds=self._timeout * 2**offer.plan.doublings)
         lifeline = (self._delegate or self._relay).lifeline(offer)
-        with _host.explain_errors():
+        with _frameworks.explain_errors():
             store = lifeline.run(lambda: network.open_store(*plan.store, timeout))
         ranks, replicas, width = self._ranks, len(plan.names), dist.get_world_size()
-        return _host.connect(
+        return _frameworks.connect(
             dist.PrefixStore(f"{plan.key} {ranks[0]}", store),
             offer.place * len(ranks) + ranks.index(dist.get_rank()),
             replicas * len(ranks),
@@ -390,7 +390,7 @@ class Membership:
             job_ranks=[i * width + rank for i in range(replicas) for rank in ranks],
             job_size=replicas * width,
             lifeline=lifeline,
-            options=_host.inherited(self._pg_options),
+            options=_frameworks.inherited(self._pg_options),
         )
 
     def _succeeds(self, offer: Offer, error: PeerError | None) -> bool:
@@ -412,7 +412,7 @@ class Membership:
         if offer.plan.staying == 0 and offer.plan.is_intact:
             try:
                 optimizer.deliver()
-                _host.expect_sound(optimizer)
+                _frameworks.expect_sound(optimizer)
                 self._barrier()
             except PeerError as error:
                 return self._succeeds(offer, error)
@@ -425,10 +425,10 @@ class Membership:
             return False
         script, before = self._state.transfer(), self.step
         try:
-            result = _host.regroup(optimizer, group, leaves, self._run or None, script)
+            result = _frameworks.regroup(optimizer, group, leaves, self._run or None, script)
         except PeerError as error:
             return self._succeeds(offer, error)
-        except _host.NobodyStaysError:
+        except _frameworks.NobodyStaysError:
             # All replicas that would have taken over the state were refused. Wait for a plan
             # without them.
             return False
@@ -440,7 +440,7 @@ class Membership:
             self.left = True
             return True
         self._state.load(result.loss_scale)
-        if self.group is not None and self.step > before + _host.MOST_STEPS_APART:
+        if self.group is not None and self.step > before + _frameworks.MOST_STEPS_APART:
             log.warning(
                 "scape: others have reached step %d without this replica, whose state of step %d "
                 "is dropped",

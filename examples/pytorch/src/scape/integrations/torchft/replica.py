@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import torch.distributed as dist
 
-from ... import _host
+from ... import _frameworks
 from ..._torch import c10d
 from .delegate import BEAT_SECONDS, Offer
 
@@ -23,9 +23,9 @@ def of_all_ranks(own: T) -> list[T]:
     if dist.get_world_size() == 1:
         return [own]
     try:
-        return _host.objects_of(None, own)
-    except _host.PeerError as error:
-        cause = _host.without_prefix(error)
+        return _frameworks.objects_of(None, own)
+    except _frameworks.PeerError as error:
+        cause = _frameworks.without_prefix(error)
         raise RuntimeError(
             f"scape: a rank of this replica is gone or late; start the replica again ({cause})"
         ) from error
@@ -47,7 +47,7 @@ class CutRelay:
         """All ranks of the replica must construct the relay together."""
         self._key = from_first_rank(f"scape/cut/{secrets.token_hex(8)}")
         self._store: dist.Store | None = None
-        self._lifelines: dict[int, _host.Lifeline] = {}
+        self._lifelines: dict[int, _frameworks.Lifeline] = {}
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="scape-lighthouse", daemon=True)
         if dist.get_world_size() > 1:
@@ -67,10 +67,10 @@ class CutRelay:
         if dist.get_rank() != 0:
             self._thread.start()
 
-    def lifeline(self, offer: Offer) -> _host.Lifeline:
+    def lifeline(self, offer: Offer) -> _frameworks.Lifeline:
         """Returns the Lifeline through which announce() closes this rank's group for `offer`. Rank
         0 gets its Lifeline from the Delegate instead."""
-        return self._lifelines.setdefault(offer.number, _host.Lifeline())
+        return self._lifelines.setdefault(offer.number, _frameworks.Lifeline())
 
     def close(self) -> None:
         self._closed.set()

@@ -18,7 +18,7 @@ from torchtitan.components.optim import Optim
 from torchtitan.trainer import Trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
-from ... import _host
+from ... import _frameworks
 from ..._torch.internals import assert_on_device
 from ...optimizer import SparseOptimizer
 from .._shared.pretraining import Options
@@ -51,10 +51,12 @@ class SparseOptim(Optim):  # type: ignore[misc]
             gradient_divide_factor=1,  # the loss is divided by the tokens of all replicas
             **options.arguments,
         )
-        _host.set_run_length(sparse, self._last_step)
+        _frameworks.set_run_length(sparse, self._last_step)
         self.optimizers = Optimizers(dense, sparse, options.save_adamw_state)
         name = type(sparse).__name__
-        logger.info("scape: %s replaces AdamW, with %s", name, _host.describe_settings(sparse))
+        logger.info(
+            "scape: %s replaces AdamW, with %s", name, _frameworks.describe_settings(sparse)
+        )
 
     def step(self, loss: torch.Tensor, *, current_step: int) -> torch.Tensor:
         self._is_last = current_step == self._last_step
@@ -63,7 +65,7 @@ class SparseOptim(Optim):  # type: ignore[misc]
     def _update(self, loss: torch.Tensor) -> torch.Tensor:
         self.optimizers.step()
         sparse = self.optimizers.sparse
-        skipped = _host.skipped(sparse)
+        skipped = _frameworks.skipped(sparse)
         # As torchtitan does, end the run before a checkpoint is saved, without waiting for the GPU.
         assert_on_device(loss.isfinite().all() & ~skipped, "Loss or gradient is not finite.")
         # Apply the last delayed weight update before the EMA, checkpoint and validation use the
@@ -125,14 +127,14 @@ class Engine(TrainingEngine):  # type: ignore[misc]
         )
         self._head = self._head_of_chunked_loss()
         if self.parallelism_context.dp_replicate_enabled and (
-            warning := lost_overlap(self.config, _host.overlaps_masks(self._sparse))
+            warning := lost_overlap(self.config, _frameworks.overlaps_masks(self._sparse))
         ):
             logger.warning(warning)
 
     def load_checkpoint(self) -> bool:
         with self.optim.optimizers.loading():
             loaded = bool(super().load_checkpoint())
-        _host.deliver_after_load(self._sparse)
+        _frameworks.deliver_after_load(self._sparse)
         if self.member is not None:
             self.member.join()
         return loaded
@@ -152,7 +154,7 @@ class Engine(TrainingEngine):  # type: ignore[misc]
             # After the first step, torchtitan sets the training timeout on its own process groups.
             # Do the same for scape's groups.
             timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
-            _host.set_timeout(self._sparse, timeout)
+            _frameworks.set_timeout(self._sparse, timeout)
         self._steps_here += 1
         self._passes_left = len(arguments["microbatch_groups"])
         return super().forward_backward(**arguments)
@@ -186,7 +188,7 @@ class Engine(TrainingEngine):  # type: ignore[misc]
         """Marks the output head's gradients as complete. Buckets are sent from last to first, so
         otherwise the head would hold up all buckets until the backward pass ends.
         """
-        _host.close_gradients(self._sparse, self._head)
+        _frameworks.close_gradients(self._sparse, self._head)
 
     def _head_of_chunked_loss(self) -> list[torch.Tensor]:
         """The parameters whose gradients are complete before the model's backward pass."""

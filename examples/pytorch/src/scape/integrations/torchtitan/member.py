@@ -16,7 +16,7 @@ import torch
 from torchtitan.components.data.loader import BaseDataLoader
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
-from ... import _host
+from ... import _frameworks
 from ..._torch import internals
 from ..torchft import Membership
 from ..torchft._objects import warn_of_pickle
@@ -132,12 +132,12 @@ class Member:
         def gather() -> None:
             optimizers.expect_finite()
             if not (last_step and checkpointer.last_save_model_only):
-                gathered.append(_host.gathered_parts(optimizers.sparse))
+                gathered.append(_frameworks.gathered_parts(optimizers.sparse))
 
         failed = torch.tensor([not self.attempt(gather)], dtype=torch.int32, device=engine.device)
-        _host.maximum_over(None, failed)  # all ranks of a replica must write, or none
+        _frameworks.maximum_over(None, failed)  # all ranks of a replica must write, or none
         if failed.item():
-            _host.interrupt(optimizers.sparse)
+            _frameworks.interrupt(optimizers.sparse)
             return False
         self._saved_step = step
         if self._membership.rank != 0:
@@ -163,7 +163,7 @@ class Member:
         """Records a point to resume from: the data loader's current state, and the trainer's
         counters as they will be after `ahead` more steps and `tokens` more tokens.
         """
-        engine, step = self._engine, _host.calls(self._optimizers.sparse) + ahead
+        engine, step = self._engine, _frameworks.calls(self._optimizers.sparse) + ahead
         self._positions = {s: p for s, p in self._positions.items() if 0 < step - s < _POSITIONS}
         last_epoch = engine.optim.lr_schedulers.state_dict()["last_epoch"]
         self._positions[step] = {

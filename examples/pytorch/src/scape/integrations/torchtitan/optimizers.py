@@ -16,8 +16,8 @@ from typing import Any, cast
 import torch
 from torchtitan.components.optim import OptimizersContainer
 
-from ... import _host
-from ..._host import KEY, MOMENTS, Template, find_parts, ranks_to_load
+from ... import _frameworks
+from ..._frameworks import KEY, MOMENTS, Template, find_parts, ranks_to_load
 from ..._torch import internals
 from ...optimizer import SparseAdamW, SparseOptimizer
 
@@ -55,7 +55,7 @@ class Optimizers(OptimizersContainer):  # type: ignore[misc]
         """Waits for the pending delayed step, and raises RuntimeError if its gradient is not
         finite. If such a step were saved, every restart from that checkpoint would fail.
         """
-        if _host.skips_in_flight(self.sparse):
+        if _frameworks.skips_in_flight(self.sparse):
             raise RuntimeError("scape: the gradient of the last step is not finite")
 
     @contextmanager
@@ -117,7 +117,7 @@ class Optimizers(OptimizersContainer):  # type: ignore[misc]
         entries = self._group_entries()
         parts = [key.removeprefix(f"{KEY}.") for key in saved if key.startswith(f"{KEY}.")]
         has_moments = all(f"state.{name}.step" in saved for name in self._named)
-        own = _host.replica_key(self.sparse)
+        own = _frameworks.replica_key(self.sparse)
         # These two entries suffice: the load planner adds the others from the checkpoint.
         if parts and (not has_moments or ranks_to_load(parts, own)):
             marker = torch.zeros(1, dtype=torch.uint8, device="cpu")

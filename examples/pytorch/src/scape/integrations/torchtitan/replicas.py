@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule
 from torchtitan.distributed import ParallelismContext
 
-from ... import _host
+from ... import _frameworks
 from ..._torch import internals
 
 
@@ -16,7 +16,7 @@ def take_over_replicas(model: torch.nn.Module, context: ParallelismContext) -> d
     """Collective. Turns off HSDP's all-reduce between replicas, and returns its process group."""
     # For a single replica torchtitan has only a fake process group, so make a real one.
     if not context.dp_replicate_enabled:
-        return _host.group_of_one()
+        return _frameworks.group_of_one()
     modules = (module for module in model.modules() if isinstance(module, FSDPModule))
     if not internals.replace_fsdp_all_reduce(modules, lambda *_, **__: None):
         raise ValueError(

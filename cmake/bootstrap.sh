@@ -123,8 +123,10 @@ run_tests() {
     folder=$source/build/pytorch
     python3 -m pip install --no-deps --upgrade --target "$folder" "$source/examples/pytorch" ||
       fail 'the package for PyTorch could not be built'
-    CUDA_VISIBLE_DEVICES='' PYTHONPATH=$folder python3 -m pytest "$source/tests/pytorch" ||
-      fail 'tests of the package for PyTorch failed'
+    for suite in pytorch migrations; do
+      CUDA_VISIBLE_DEVICES='' PYTHONPATH=$folder python3 -m pytest "$source/tests/$suite" ||
+        fail 'tests of the package for PyTorch failed'
+    done
   fi
 }
 

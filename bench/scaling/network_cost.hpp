@@ -2,29 +2,55 @@
 #pragma once
 
 //! @file
-//! scape/network_cost.hpp under the names that the benchmarks use.
+//! What collectives cost on a network of known latency and bandwidth.
 
 #include <algorithm>
+#include <bit>
 #include <cstdint>
-#include <utility>
-#include <vector>
+#include <string>
 
 #include <scape/detail/comm/routes.hpp>
-#include <scape/network_cost.hpp>
+#include <scape/error.hpp>
 
 #include "host_transport.hpp"
 
 namespace scaling {
 
-using scape::link_cost;
-using route = scape::exchange_algorithm;
+//! A message of b bytes takes latency + b * inverse_bandwidth.
+struct link_cost {
+  double latency = 0;            //!< alpha, in seconds
+  double inverse_bandwidth = 0;  //!< beta, in seconds per byte
+};
 
+//! The communication pattern of a reduce-scatter or an all-gather among P ranks. The patterns move
+//! the same number of bytes, but differ in the number of rounds.
+enum class route : std::uint8_t {
+  ring,    //!< P - 1 rounds of one block
+  direct,  //!< one round: all blocks at once
+  tree,    //!< ceil(log2 P) rounds (Bruck, recursive halving, NCCL's PAT)
+  grid     //!< two hops on a grid of about sqrt(P) x sqrt(P) ranks, with partial sums in between
+};
+
+//! Returns the number of sequential rounds, each costing one latency, that `way` needs for
+//! `ranks` ranks.
+[[nodiscard]] constexpr int exchange_rounds(route way, int ranks) noexcept {
+  if (way == route::ring || ranks == 1) return ranks - 1;
+  if (way == route::direct) return 1;
+  if (way == route::grid) {
+    int rows = 1;
+    while (std::int64_t{rows} * rows < ranks) ++rows;
+    return rows - 1 + (ranks - 1) / rows;
+  }
+  return static_cast<int>(std::bit_width(static_cast<unsigned>(ranks - 1)));
+}
+
+//! A network of identical nodes and ranks, with full-duplex links and no other traffic.
 struct network_cost {
-  link_cost link = {};
+  link_cost link = {};  //!< one rank's link to other nodes
   route way = route::ring;
   int ranks_per_node = 1;
-  link_cost inside = {};
-  double per_peer = 0;  //!< seconds that an all-to-all spends on each peer in another node
+  link_cost inside = {};  //!< one rank's link to the other ranks of its node
+  double per_peer = 0;    //!< seconds that an all-to-all spends on each peer in another node
   //! Seconds between two nodes, on top of link.latency. Each round of a collective takes half of
   //! it; an all-to-all has one round for each of its batches.
   double round_trip = 0;
@@ -40,9 +66,9 @@ struct network_cost {
     return scape::detail::nccl_batches(ranks, ranks_per_node, channels);
   }
 
+  //! A reduce-scatter or an all-gather in which each rank receives `bytes`.
   [[nodiscard]] double exchange(int ranks, double bytes) const {
-    link_cost const far{link.latency + round_trip / 2, link.inverse_bandwidth};
-    return scape::network_cost{far, way, ranks_per_node, inside}.exchange(ranks, bytes);
+    return two_stages({link.latency + round_trip / 2, link.inverse_bandwidth}, way, ranks, bytes);
   }
   //! Unlike a reduce-scatter it sums nothing within a node, so every message crosses the link.
   [[nodiscard]] double all_to_all(int ranks, double message) const {
@@ -72,8 +98,7 @@ struct network_cost {
   //! The latency of sends(), which messages that are in flight together pay once.
   [[nodiscard]] double trip(int ranks) const {
     auto const hops = through_host ? route::direct : way;
-    return scape::network_cost{link, hops, ranks_per_node, inside}.exchange(ranks, 0) +
-           (ranks > ranks_per_node ? round_trip / 2 : 0) +
+    return two_stages(link, hops, ranks, 0) + (ranks > ranks_per_node ? round_trip / 2 : 0) +
            (batches(ranks) - 1) * (link.latency + round_trip / 2);
   }
   //! The seconds that each of those messages costs, whatever its length.
@@ -81,17 +106,24 @@ struct network_cost {
     return std::max(0, ranks - ranks_per_node) * per_peer;
   }
   [[nodiscard]] double copies(double bytes) const { return through_host ? bytes * pcie : 0; }
-};
 
-//! scape::calibrate() for blocks of these bytes per rank, with scratch of its own.
-template <scape::communicator C>
-[[nodiscard]] link_cost calibrate(scape::host_context ctx, C& comm, route way,
-                                  std::vector<std::int64_t> blocks, int repetitions) {
-  for (auto& bytes : blocks) bytes *= comm.size();
-  scape::calibration_options const options{std::move(blocks), repetitions, way};
-  scape::host_buffer const scratch(scape::calibration_bytes(options, comm.size()));
-  ctx.scratch = scratch.bytes();
-  return scape::calibrate(ctx, comm, options);
-}
+  //! Seconds of an exchange within each node, and then of one over `far` between the ranks with the
+  //! same local rank, which moves 1 / ranks_per_node of the vector. Throws argument_error unless
+  //! the ranks fill their nodes, or have only one.
+  [[nodiscard]] double two_stages(link_cost const& far, route hops, int ranks, double bytes) const {
+    auto const within = std::min(ranks, ranks_per_node);
+    scape::detail::expect(within >= 1 && ranks % within == 0, "network_cost", [&] {
+      return std::to_string(ranks) + " ranks do not fill nodes of " +
+             std::to_string(ranks_per_node) + "; give a multiple, or a single node";
+    });
+    if (ranks == 1) return 0;
+    auto const nodes = ranks / within;
+    auto const seconds = [&](link_cost const& level, int members, int blocks) {
+      return exchange_rounds(hops, members) * level.latency +
+             bytes * blocks / (ranks - 1) * level.inverse_bandwidth;
+    };
+    return seconds(inside, within, nodes * (within - 1)) + seconds(far, nodes, nodes - 1);
+  }
+};
 
 }  // namespace scaling

@@ -19,7 +19,6 @@
 #include <scape/lagged_mask_allgather.hpp>
 #include <scape/layout.hpp>
 #include <scape/limits.hpp>
-#include <scape/network_cost.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
 #include <scape/optim/hierarchical_optimizer.hpp>

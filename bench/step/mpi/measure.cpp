@@ -21,6 +21,7 @@
 #include <scape/optim/adams.hpp>
 #include <scape/optim/sparse_optimizer.hpp>
 
+#include "scaling/calibration.hpp"
 #include "scaling/delay_model.hpp"
 #include "step_function.hpp"
 
@@ -187,10 +188,9 @@ class trainer {
   scaling::machine calibrated() {
     // A byte per millisecond. The compute is a sleep, so nothing contends with it.
     scaling::machine on{.memory_bandwidth = 1e3, .contention = 0, .host = true};
-    auto const way = scaling::route::direct;
-    on.network.way = way;
+    on.network.way = scaling::route::direct;
     // The largest ones are beyond what a link's queues take at once.
-    on.network.link = scaling::calibrate({}, *comm_, way, {1 << 8, 1 << 18, 1 << 20, 1 << 24}, 3);
+    on.network.link = scaling::calibrate(*comm_, {1 << 8, 1 << 18, 1 << 20, 1 << 24}, 3);
     on.network.link.latency = 0;
     on.network.round_trip = round_trip();
     scape::layout const alone(s_.elements, 1);

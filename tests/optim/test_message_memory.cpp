@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "cases/message_memory.hpp"
+#include "support/raises.hpp"
 
 namespace scape::testing::message_memory {
 namespace {
@@ -48,30 +49,21 @@ TEST_CASE("a flush in pieces allocates no messages, and one without buckets free
   });
 }
 
-TEST_CASE("memory that was sized for a lower density still serves") {
+TEST_CASE("memory that was sized for a lower density is refused") {
   thread_backend::ranks(2, [](auto& comm) {
     constexpr std::int64_t n = 1 << 14;
     layout const l(n, 2, {{.name = "matrix", .length = n, .columns = 64}});
-    for (int const count : {0, 3}) {
-      auto const trained = [&](double sized_for) {
-        sparse_optimizer_options o{.density = sized_for, .buckets = count, .damping = 1};
-        host_buffer const storage(flat::storage_bytes(l, o)), scratch(flat::scratch_bytes(l, o));
-        host_context const ctx{scratch.bytes()};
-        o.density = 0.9;
-        flat opt(comm, l, o, storage.bytes());
-        auto weights = initial_weights(n);
-        for (int t = 0; t < 3; ++t) {
-          auto const gradient = delays::gradient_at(weights, comm.rank(), t);
-          opt.set_arguments(ctx, {});
-          if (count > 0) buckets::add_tensors(opt, ctx, gradient, buckets::backwards(l));
-          count > 0 ? opt.finish_step(ctx, weights) : opt.step(ctx, weights, gradient);
-        }
-        opt.synchronize(ctx);
-        return weights;
-      };
-      auto const expected = trained(0.9);
-      CHECK(same_bits(trained(0.01), expected));
-    }
+    sparse_optimizer_options low{.density = 0.01, .damping = 1}, high{.density = 0.9, .damping = 1};
+    host_buffer const storage(flat::storage_bytes(l, high)), scratch(flat::scratch_bytes(l, low));
+    flat opt(comm, l, high, storage.bytes());
+    auto weights = initial_weights(n);
+    auto const gradient = delays::gradient_at(weights, comm.rank(), 0);
+    CHECK(rejects([&] { opt.step({scratch.bytes()}, weights, gradient, {}); }, {"scratch memory"}));
+    CHECK(same_bits(weights, initial_weights(n)));
+
+    low.buckets = high.buckets = 3;
+    host_buffer const short_storage(flat::storage_bytes(l, low));
+    CHECK(rejects([&] { flat(comm, l, high, short_storage.bytes()); }, {"are needed"}));
   });
 }
 

@@ -9,12 +9,9 @@
 #include <functional>
 #include <optional>
 #include <span>
-#include <string_view>
 
 #include <scape/config.hpp>
 #include <scape/detail/base/backend.hpp>
-#include <scape/detail/base/concat.hpp>
-#include <scape/detail/base/warning.hpp>
 
 namespace scape::detail {
 
@@ -38,18 +35,10 @@ class extra_memory {
   }
 
   extra_allocator allocator;  //!< A framework's allocator. If empty, scape allocates by itself.
-  bool stays = false;  //!< Whether to keep the memory after a step, because every step needs it.
 
  private:
   std::optional<typename runtime<Context>::step_buffer> own_;
   std::span<std::byte> bytes_;
 };
-
-//! Warns that the caller's memory is too small, and that scape allocates more. This is not an
-//! error, so that memory that was sized for one density also serves a higher one.
-SCAPE_COLD inline void warn_of_short_memory(caller who, std::string_view kind, std::size_t bytes) {
-  warn(who, concat({"the ", kind, " memory is too small for the messages at this density, so ",
-                    bytes, " bytes are allocated. Call ", kind, "_bytes() with these options"}));
-}
 
 }  // namespace scape::detail

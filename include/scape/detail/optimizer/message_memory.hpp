@@ -82,11 +82,7 @@ SCAPE_NOINLINE std::span<std::byte> make_room(caller op, typename C::context_typ
   if (!s.config.sizes_follow_density()) return given;
   auto const most = largest_count(s.buckets[0].plan);
   auto const bytes = message_bytes<C>(s.layout, s.options().format, most);
-  if (bytes <= given.size()) return given;
-  if (bytes <= s.extra.bytes().size()) return s.extra.bytes();
-  s.extra.stays = most <= s.config.most_scheduled(s.layout);
-  if (s.extra.stays) warn_of_short_memory(op, "scratch", bytes);
-  return resize_extra(op, ctx, s, bytes);
+  return bytes <= given.size() ? given : reserve_extra(op, ctx, s, bytes);
 }
 
 //! Frees what make_room() has allocated, unless the next step needs it too. Call it once the step's
@@ -95,7 +91,7 @@ template <communicator C>
 SCAPE_NOINLINE void end_messages(caller op, typename C::context_type const& ctx,
                                  optimizer_state<C>& s) {
   if (s.intake) s.intake->pieces = piece_progress::none;
-  if (s.extra.bytes().empty() || s.extra.stays || s.call() + 1 < s.config.short_warm_up()) return;
+  if (s.extra.bytes().empty() || s.call() + 1 < s.config.short_warm_up()) return;
   if (s.intake) s.intake->use_workspace(op);
   resize_extra(op, ctx, s, 0);
 }

@@ -77,11 +77,8 @@ struct optimizer_state : optimizer_shape {
                                                  state_placement const& within = {}) {
     auto const& o = config.options;
     if (o.buckets > 0) return tensor_intake<C>::scratch_bytes(within.model ? *within.model : l);
-    return std::max(o.delay > 0 ? 0 : message_bytes<C>(l, o.format, config.most_scheduled(l)),
-                    scratch_beside_messages(l));
-  }
-  [[nodiscard]] static std::size_t scratch_beside_messages(scape::layout const& l) {
-    return std::max(workspace_size().add<double>(most_windows(l)).bytes(), selection_bytes<C>(l));
+    return std::max({o.delay > 0 ? 0 : message_bytes<C>(l, o.format, config.most_scheduled(l)),
+                     workspace_size().add<double>(most_windows(l)).bytes(), selection_bytes<C>(l)});
   }
   //! Validates `config` against the communicator and the layout, and returns it. Throws
   //! argument_error if it is invalid.
@@ -105,9 +102,7 @@ struct optimizer_state : optimizer_shape {
       : optimizer_shape(std::move(parameters), given.options, within),
         comm(&communicator),
         config(given),
-        needed_scratch(config.sizes_follow_density() && config.options.buckets == 0
-                           ? scratch_beside_messages(layout)
-                           : scratch_bytes(layout, config, within)),
+        needed_scratch(scratch_bytes(layout, config, within)),
         arrays(sharded(), config, comm->rank(), storage, offloaded),
         masks(*comm, sharded(), config.options.lag, storage),
         arguments(who(), layout, storage),
@@ -141,7 +136,7 @@ struct optimizer_state : optimizer_shape {
     if (damping && !damping->plan().has_bases() && where.part.count == 1 &&
         within.slice_begins.empty())
       warn(who(), "damping finds no span with at least 4 rows and columns, and damps nothing");
-    if (intake) intake->take_workspace(who(), bucket_layouts(), config, storage, own_workspace);
+    if (intake) intake->take_workspace(who(), bucket_layouts(), storage);
     if (intake && delay) delay->use_workspace(*intake, config);
     // Create the failure flag now and not in a step, since that may allocate pinned memory.
     if constexpr (seals_messages<C>) {
@@ -510,8 +505,6 @@ struct optimizer_state : optimizer_shape {
   // These two are declared before `buckets`, so that they outlive the transfers that use them.
   //! Holds messages that exceed the caller's memory: see message_memory.hpp.
   extra_memory<context_type> extra;
-  //! Holds the buckets' workspace if the caller's storage is too small for it.
-  extra_memory<context_type> own_workspace;
 
   // These members keep their arrays in the storage that the caller gave to the optimizer.
   state_arrays arrays;

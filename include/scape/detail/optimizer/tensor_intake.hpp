@@ -16,7 +16,6 @@
 #include <scape/detail/comm/routes.hpp>
 #include <scape/detail/optimizer/bucket.hpp>
 #include <scape/detail/optimizer/bucket_sizes.hpp>
-#include <scape/detail/optimizer/extra_memory.hpp>
 #include <scape/detail/optimizer/shape.hpp>
 #include <scape/detail/optimizer/staged_residual.hpp>
 #include <scape/detail/optimizer/warm_up_sizes.hpp>
@@ -93,18 +92,9 @@ class tensor_intake {
       runtime::copy(op, words.data(), buckets[b].words.data(), words.size_bytes());
     }
   }
-  //! Allocates the buckets' masks and messages from `storage`. Call it after everything else has
-  //! taken its storage. If `storage` was sized for a lower density, warns and uses `otherwise`.
-  SCAPE_COLD void take_workspace(caller op, std::span<layout const> buckets,
-                                 step_config const& config, arena& storage,
-                                 extra_memory<context_type>& otherwise) {
-    if (config.sizes_follow_density() && storage.rest().size() < sizes.total) {
-      warn_of_short_memory(op, "storage", sizes.total);
-      otherwise.resize(sizes.total);
-      workspace = otherwise.bytes();
-    } else {
-      workspace = take_bytes(storage, sizes.total);
-    }
+  //! Allocates the buckets' masks and messages from `storage`.
+  SCAPE_COLD void take_workspace(caller op, std::span<layout const> buckets, arena& storage) {
+    workspace = take_bytes(storage, sizes.total);
     arena parts(workspace, op);
     for (std::size_t b = 0; b < buckets.size(); ++b)
       memory[b].mask = parts.take<mask_word>(buckets[b].mask_words());

@@ -56,21 +56,16 @@ concept operation_handle = std::movable<H> && requires(H& handle, X const& conte
   { handle.wait(context) } -> std::same_as<void>;
 };
 
-//! What every communicator has besides its operations: a rank, a size, a context and a handle.
 template <class C>
-concept rank_of_group = requires(C const& comm) {
+concept communicator = requires(C& comm, C const& observed, typename C::context_type const& context,
+                                std::span<std::byte const> send, std::span<std::byte> recv,
+                                std::span<std::int64_t const> counts) {
   requires execution_context<typename C::context_type>;
   requires operation_handle<typename C::handle_type, typename C::context_type>;
-  { comm.rank() }
+  { observed.rank() }
   noexcept->std::same_as<int>;
-  { comm.size() }
+  { observed.size() }
   noexcept->std::same_as<int>;
-};
-
-template <class C>
-concept communicator = rank_of_group<C> &&
-    requires(C& comm, typename C::context_type const& context, std::span<std::byte const> send,
-             std::span<std::byte> recv, std::span<std::int64_t const> counts) {
   { comm.all_gather(context, send, recv, counts) } -> std::same_as<typename C::handle_type>;
   { comm.exchange(context, send, counts, recv, counts) } -> std::same_as<typename C::handle_type>;
 };

@@ -19,12 +19,12 @@
 namespace scape::testing {
 
 TEST_CASE_TEMPLATE("every wrong length and every overlap is refused", Backend, COMMUNICATORS) {
-  check_lengths_and_overlaps<Backend, wire_forms>();
+  check_lengths_and_overlaps<Backend>();
 }
 
 TEST_CASE_TEMPLATE("a mask that does not fit its plan is refused on all ranks", Backend,
                    COMMUNICATORS) {
-  check_unfit_masks<Backend, wire_forms>();
+  check_unfit_masks<Backend>();
   layout const frozen(200, 2, {{"a", 0, 5, span_policy::frozen}, {"b", 5, 195}});
   with_rigs<Backend>(2, {frozen, 1}, [](auto& r) {
     misuse_rig<Backend> m{r};
@@ -49,7 +49,7 @@ TEST_CASE_TEMPLATE("ranks whose masks or modes differ are told so, and lose noth
 
 TEST_CASE_TEMPLATE("failure: one rank's wrong mask or length ends the call on its peer too",
                    Backend, COMMUNICATORS) {
-  check_failure_of_one_rank<Backend, wire_forms>();
+  check_failure_of_one_rank<Backend>();
 }
 
 TEST_CASE_TEMPLATE("scratch memory serves one collective in flight", Backend, COMMUNICATORS) {

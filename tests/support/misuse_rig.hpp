@@ -32,10 +32,8 @@ struct wire_forms {
     gather_in_place,
     forms
   };
-  static constexpr bool takes_format = true;
 
   static bool has_feedback(int f) { return f == scatter_feedback || f == reduce_feedback; }
-  static bool needs_one_shard_per_rank(int) { return true; }
   template <class Rig>
   static void enqueue(Rig& m, int f) {
     std::span<float const> const in = m.dense;
@@ -69,8 +67,8 @@ struct wire_forms {
 };
 
 //! Valid arguments for every form of the collectives, which a case then spoils.
-template <class Backend, class Forms = wire_forms>
-struct misuse_rig : Forms {
+template <class Backend>
+struct misuse_rig : wire_forms {
   explicit misuse_rig(collective_rig<Backend>& rank) : r(rank) {}
 
   collective_rig<Backend>& r;
@@ -93,7 +91,7 @@ struct misuse_rig : Forms {
 
   [[nodiscard]] auto call(int f) {
     return [this, f] {
-      Forms::enqueue(*this, f);
+      enqueue(*this, f);
       r.synchronize();
     };
   }
@@ -107,7 +105,7 @@ struct misuse_rig : Forms {
   }
   //! Whether no output was written, and the residual holds all of gradient + residual.
   bool nothing_lost(int f) {
-    if (Forms::has_feedback(f)) {
+    if (has_feedback(f)) {
       for (auto& x : residual) x -= 3;
     }
     return untouched();
@@ -117,19 +115,19 @@ struct misuse_rig : Forms {
 inline collective_problem small_problem() { return {{1100, 2}, 0.1}; }
 inline void set_one_more_bit(mask_word& word) { word |= word + 1; }
 
-template <class Backend, class Forms>
+template <class Backend>
 void check_lengths_and_overlaps() {
   with_rigs<Backend>(2, small_problem(), [](auto& r) {
-    misuse_rig<Backend, Forms> m{r};
+    misuse_rig<Backend> m{r};
     for (int f = 0; f < m.forms; ++f) {
       CAPTURE(f);
-      for (auto* const buffer : Forms::buffers(m, f)) {
+      for (auto* const buffer : wire_forms::buffers(m, f)) {
         auto const size = buffer->size();
         CHECK(
             m.refuses(f, *buffer, {buffer->data(), size - 1}, "expected " + std::to_string(size)));
         CHECK(
             m.refuses(f, *buffer, {buffer->data(), size + 1}, "expected " + std::to_string(size)));
-        for (auto* const other : Forms::buffers(m, f)) {
+        for (auto* const other : wire_forms::buffers(m, f)) {
           if (other->data() < buffer->data())
             CHECK(m.refuses(f, *buffer, {&other->back(), size}, "overlaps"));
         }
@@ -142,21 +140,20 @@ void check_lengths_and_overlaps() {
       CHECK(m.refuses(f, m.plan, {}, "number of counts"));
       CHECK(m.refuses(f, m.plan.counts[1], -1, "count of -1"));
       CHECK(m.refuses(f, m.plan.counts[1], 525, "524 elements"));
-      if (Forms::takes_format) CHECK(m.refuses(f, m.format, static_cast<wire>(4), "wire format"));
+      CHECK(m.refuses(f, m.format, static_cast<wire>(4), "wire format"));
     }
     for (int f = 0; f < m.forms; ++f) CHECK_NOTHROW(m.call(f)());
   });
   with_rigs<Backend>(1, small_problem(), [](auto& r) {
-    misuse_rig<Backend, Forms> m{r};
-    for (int f = 0; f < m.forms; ++f)
-      CHECK(rejects(m.call(f), {"one shard per rank"}) == Forms::needs_one_shard_per_rank(f));
+    misuse_rig<Backend> m{r};
+    for (int f = 0; f < m.forms; ++f) CHECK(rejects(m.call(f), {"one shard per rank"}));
   });
 }
 
-template <class Backend, class Forms>
+template <class Backend>
 void check_unfit_masks() {
   with_rigs<Backend>(2, small_problem(), [](auto& r) {
-    misuse_rig<Backend, Forms> m{r};
+    misuse_rig<Backend> m{r};
     auto const word = r.mask[0];
     for (int f = 0; f < m.forms; ++f) {
       CAPTURE(f);
@@ -182,12 +179,12 @@ void until_rank_1_fails(Body const& body) {
                   std::runtime_error);
 }
 
-template <class Backend, class Forms>
+template <class Backend>
 void check_failure_of_one_rank() {
-  for (int f = 0; f < Forms::forms; ++f) {
+  for (int f = 0; f < wire_forms::forms; ++f) {
     auto const wrong_mask = [&](auto& r) {
       CAPTURE(f);
-      misuse_rig<Backend, Forms> m{r};
+      misuse_rig<Backend> m{r};
       if (r.rank == 1) {
         CHECK(m.refuses(f, r.mask[0], ~mask_word{0}, "bits in shard 0"));
       } else {
@@ -200,7 +197,7 @@ void check_failure_of_one_rank() {
                   : until_rank_1_fails<Backend>(wrong_mask);
     until_rank_1_fails<Backend>([&](auto& r) {
       CAPTURE(f);
-      misuse_rig<Backend, Forms> m{r};
+      misuse_rig<Backend> m{r};
       if (r.rank == 1) {
         CHECK(m.refuses(f, m.dense, m.dense.first(9), "is 9"));
       } else {

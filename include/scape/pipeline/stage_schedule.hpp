@@ -140,7 +140,6 @@ class stage_schedule {
   [[nodiscard]] std::int64_t forwards() const noexcept { return forwards_; }
   [[nodiscard]] std::int64_t backwards() const noexcept { return backwards_; }
   [[nodiscard]] std::int64_t in_flight() const noexcept { return forwards_ - backwards_; }
-  [[nodiscard]] std::int64_t in_window() const noexcept { return in_window_; }
   [[nodiscard]] std::int64_t version() const noexcept { return version_; }
   [[nodiscard]] std::int64_t skipped() const noexcept { return skipped_; }
   [[nodiscard]] std::int64_t windows() const noexcept { return version_ + skipped_; }

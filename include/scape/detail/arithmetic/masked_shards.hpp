@@ -103,11 +103,6 @@ struct ignore_element {
   SCAPE_HOST_DEVICE void operator()(Arguments...) const noexcept {}
 };
 
-inline void expect_one_shard_per_rank(caller who, layout const& layout) {
-  expect_equal(who, "the layout's number of shards", layout.shards(), who.size,
-               "a layout has one shard per rank");
-}
-
 //! Throws argument_error if a span has its own lr_scale or decay_scale. The primitives that call
 //! this support only one learning rate and weight decay per parameter group.
 inline void expect_no_scales(caller who, layout const& layout) {

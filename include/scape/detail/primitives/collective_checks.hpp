@@ -25,30 +25,30 @@ struct collective_call {
   masked_shards shards;
 
   collective_call(char const* name, context_type const& context, C& communicator,
-                  layout const& layout, send_plan const& plan, std::span<mask_word const> mask,
-                  bool one_shard_per_rank = true)
+                  layout const& layout, send_plan const& plan, std::span<mask_word const> mask)
       : who(name, communicator.rank(), communicator.size()),
         ctx(context),
         comm(&communicator),
         shards(all_shards(who, layout, plan, mask)) {
     runtime<context_type>::expect_usable(who, ctx, communicator);
-    if (one_shard_per_rank) expect_one_shard_per_rank(who, layout);
+    expect_equal(who, "the layout's number of shards", layout.shards(), who.size,
+                 "a layout has one shard per rank");
   }
 
   [[nodiscard]] std::int64_t own_count() const noexcept { return shards.count(who.rank); }
   [[nodiscard]] std::int64_t total() const noexcept { return shards.packed_begin(shards.size()); }
 
   //! Checks the buffers of a reduction without error feedback that yields `count` sums.
-  template <class T, class Sum>
-  void expect_reduction(std::span<T const> dense, std::span<Sum> sums, std::int64_t count) const {
+  template <class T>
+  void expect_reduction(std::span<T const> dense, std::span<float> sums, std::int64_t count) const {
     expect_equal(who, "the length of the dense vector", std::ssize(dense), shards.layout->size());
     expect_sums(std::ssize(sums), count);
     expect_apart(named_buffer("the dense vector", dense), named_buffer("sums", sums), {});
   }
   //! Checks the buffers of a reduction with error feedback.
-  template <class T, class Sum>
+  template <class T>
   void expect_reduction(std::span<T const> gradient, std::span<float> residual, float coefficient,
-                        std::span<Sum> sums, std::int64_t count) const {
+                        std::span<float> sums, std::int64_t count) const {
     expect_equal(who, "the length of gradient", std::ssize(gradient), shards.layout->size());
     expect_equal(who, "the length of residual", std::ssize(residual), shards.layout->size());
     expect(is_finite(coefficient), who, "the coefficient is not finite");

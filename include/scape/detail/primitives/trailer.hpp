@@ -17,18 +17,6 @@ namespace scape::detail {
 
 enum class message_status : std::uint8_t { missing, refused, valid };
 
-//! Records a fault in `outcome` unless the peer's message has the status `valid`.
-SCAPE_HOST_DEVICE inline void expect_valid_status(verdict* outcome, int peer,
-                                                  message_status status) noexcept {
-  if (status == message_status::valid) return;
-  outcome->raise(
-      {status == message_status::refused ? fault_kind::peer_refused : fault_kind::undelivered,
-       peer});
-}
-SCAPE_HOST_DEVICE inline message_status status_of(verdict const* outcome) noexcept {
-  return outcome->failed ? message_status::refused : message_status::valid;
-}
-
 struct trailer {
   std::uint64_t fingerprint;
   std::uint32_t ticket;
@@ -47,8 +35,9 @@ struct signature {
   std::int64_t tail;  //!< bytes from a trailer to the end of its block in an all-to-all
 
   SCAPE_HOST_DEVICE void write(std::byte* at) const noexcept {
-    *reinterpret_cast<trailer*>(at) = {outcome->fingerprint + arguments, ticket,
-                                       status_of(outcome)};
+    *reinterpret_cast<trailer*>(at) = {
+        outcome->fingerprint + arguments, ticket,
+        outcome->failed ? message_status::refused : message_status::valid};
   }
   SCAPE_HOST_DEVICE static void erase(std::byte* at) noexcept {
     *reinterpret_cast<trailer*>(at) = {0, 0, message_status::missing};
@@ -57,9 +46,10 @@ struct signature {
   SCAPE_HOST_DEVICE void operator()(int peer, std::byte const* at) const noexcept {
     if (outcome->bad_seal >= 0) return outcome->raise({fault_kind::undelivered, outcome->bad_seal});
     auto const& theirs = *reinterpret_cast<trailer const*>(at);
-    expect_valid_status(outcome, peer, theirs.status);
-    if (theirs.status == message_status::valid &&
-        theirs.fingerprint != outcome->fingerprint + arguments) {
+    if (theirs.status != message_status::valid) {
+      bool const refused = theirs.status == message_status::refused;
+      outcome->raise({refused ? fault_kind::peer_refused : fault_kind::undelivered, peer});
+    } else if (theirs.fingerprint != outcome->fingerprint + arguments) {
       outcome->raise({fault_kind::peer_differs, peer});
     }
   }

@@ -62,8 +62,7 @@ struct no_signature {};
 //! passed in, so the message buffers must lie outside that memory.
 //!
 //! @tparam Signature  `signature` appends a trailer to each message, and allows one round only
-//! @tparam SealRoom   the bytes reserved for a checksum at the end of each message
-template <communicator C, class Signature = no_signature, std::int64_t SealRoom = seal_bytes<C>>
+template <communicator C, class Signature = no_signature>
 class transfer {
  public:
   using context_type = typename C::context_type;
@@ -208,7 +207,7 @@ class transfer {
 
  private:
   static constexpr bool is_signed = !std::same_as<Signature, no_signature>;
-  static constexpr std::int64_t trailer = (is_signed ? trailer_bytes : 0) + SealRoom;
+  static constexpr std::int64_t trailer = (is_signed ? trailer_bytes : 0) + seal_bytes<C>;
 
   [[nodiscard]] sealed_collective<C> next(context_type const& ctx) const {
     return {who_, ctx, *comm_, alarm_};

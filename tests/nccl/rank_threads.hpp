@@ -65,8 +65,7 @@ void on_ranks(int ranks, nccl_options const& options, Body const& body) {
 inline void copy_memory(void* to, void const* from, std::size_t bytes) {
   if (bytes == 0) return;
   detail::check_cuda(cudaMemcpy(to, from, bytes, cudaMemcpyDefault), "copy_memory", "cudaMemcpy");
-  detail::check_cuda(cudaStreamSynchronize(cudaStreamLegacy), "copy_memory",
-                     "cudaStreamSynchronize");
+  detail::check_cuda(cudaStreamSynchronize(nullptr), "copy_memory", "cudaStreamSynchronize");
 }
 
 //! Device memory with 64 bytes before and after it that nobody may change.

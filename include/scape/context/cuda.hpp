@@ -47,7 +47,7 @@ struct cuda_context {
 
   cuda_context(cudaStream_t on, device_span<std::byte> scratch_memory) noexcept
       : stream(on), scratch(scratch_memory) {}
-  //! No default stream by accident: cudaStreamLegacy and cudaStreamPerThread name one on purpose.
+  //! No default stream by accident: pass cudaStream_t{} or cudaStreamPerThread to choose one.
   cuda_context(std::nullptr_t, std::span<std::byte>) = delete;
   cuda_context(int, std::span<std::byte>) = delete;
 };
@@ -170,7 +170,7 @@ void wait_and_report(Wait const& wait, int device = -1) {
 
 }  // namespace detail
 
-//! A stream of the current device that does not wait for the legacy default stream.
+//! A stream of the current device that does not wait for the null stream.
 class cuda_stream {
  public:
   cuda_stream() {

@@ -3,8 +3,7 @@
 
 //! @file
 //! The optimizer keeps only the difference between master weights and the model's weights. Whole
-//! master weights come from an AdamW run, or from a checkpoint's master_section. load() has no
-//! access to the model's weights, so the first step after loading converts the latter.
+//! master weights come from an AdamW run, or from a checkpoint's master_section.
 
 #include <cstddef>
 #include <cstdint>

@@ -3,16 +3,13 @@
 
 //! @file
 //! Checks that all ranks agree on their settings and state: always before the first step, and with
-//! options.check_agreement before every step. This file also converts the master weights of an old
-//! checkpoint in the first step after a load.
+//! options.check_agreement before every step.
 
 #include <algorithm>
 #include <cstdint>
 #include <span>
-#include <utility>
 
 #include <scape/agreement.hpp>
-#include <scape/detail/checkpoint/master_weights.hpp>
 #include <scape/detail/optimizer/same_start.hpp>
 #include <scape/detail/optimizer/state.hpp>
 
@@ -87,18 +84,6 @@ void expect_ranks_alike(caller op, typename C::context_type const& ctx, optimize
   if (!first) return;
   expect_same_first_step(op, ctx, s, topology, s.arguments.staged(), hash,
                          int{sizeof(T)} + (has_half_range<T> ? 1 : 0));
-}
-
-//! A migrated checkpoint may hold whole master weights, but the optimizer keeps only their
-//! difference from the model's weights. After such a load, this function subtracts the model's
-//! weights once.
-template <communicator C, class Weights>
-void subtract_loaded_weights(caller op, optimizer_state<C>& s, Weights const& weights) {
-  if (!std::exchange(s.loaded.whole_master_weights, false)) return;
-  for (auto const& b : s.buckets) {
-    std::span const rest(s.arrays.rest.data() + b.owned_begin, at(b.layout->shard_size(s.rank())));
-    subtract_model_weights<typename C::context_type>(op, rest, runs_of(weights) + b.own_weights);
-  }
 }
 
 }  // namespace scape::detail

@@ -33,6 +33,7 @@
 #include <cstdint>
 
 #include <scape/detail/base/phase.hpp>
+#include <scape/detail/checkpoint/migrations/whole_weights.hpp>
 #include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/optimizer/report.hpp>
 #include <scape/detail/optimizer/state.hpp>
@@ -89,7 +90,7 @@ struct optimizer_step {
     watch_rule_decay<Rule>(op, ctx, s);
     s.order.begin(op, step_phase::idle);
     s.begin_exchange();
-    subtract_loaded_weights(op, s, weights);
+    migrations::subtract_loaded_weights(op, s, weights);
     if (!s.delays()) watch_weights(weights);
   }
   //! Computes the norm of this rank's gradient, if clipping or skip_nonfinite needs it. With
@@ -343,7 +344,7 @@ struct optimizer_step {
                              hash_of_weights(op, ctx, s, weights));
     }
     watch_rule_decay<Rule>(op, ctx, s);
-    subtract_loaded_weights(op, s, weights);
+    migrations::subtract_loaded_weights(op, s, weights);
   }
   //! Hashes the weights for the drift check, in the steps in which that is due. Call it once per
   //! step, after the previous step's update has reached the weights and before decide().

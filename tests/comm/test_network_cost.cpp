@@ -114,7 +114,7 @@ TEST_CASE("the fit finds the link behind exact times") {
     CHECK(std::abs(found.inverse_bandwidth / link.inverse_bandwidth - 1) < 1e-9);
   }
   auto const no_latency = fit_link(samples_of({0, 1e-9}));
-  CHECK(no_latency.latency <= 1e-24);
+  CHECK(no_latency.latency <= 1e-22);  // some roundings of the shortest time, 1.6e-8 s
   CHECK(no_latency.inverse_bandwidth == doctest::Approx(1e-9));
   auto const no_bytes = fit_link(samples_of({1e-5, 0}));
   CHECK(no_bytes.latency == doctest::Approx(1e-5));

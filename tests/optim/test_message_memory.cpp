@@ -51,7 +51,7 @@ TEST_CASE("a flush in pieces allocates no messages, and one without buckets free
 
 TEST_CASE("memory that was sized for a lower density is refused") {
   thread_backend::ranks(2, [](auto& comm) {
-    constexpr std::int64_t n = 1 << 14;
+    constexpr std::int64_t n = 1 << 20;  // so that the messages outweigh the top-k
     layout const l(n, 2, {{.name = "matrix", .length = n, .columns = 64}});
     sparse_optimizer_options low{.density = 0.01, .damping = 1}, high{.density = 0.9, .damping = 1};
     host_buffer const storage(flat::storage_bytes(l, high)), scratch(flat::scratch_bytes(l, low));

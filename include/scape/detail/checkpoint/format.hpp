@@ -47,7 +47,7 @@ struct checkpoint_header {
   std::int64_t skipped = 0;
   double beta1 = 0;  //!< the residual stores gradients multiplied by 1 - beta1
   //! Whether rest_section holds full master weights instead of their difference from the model's
-  //! weights. See master_weights.hpp.
+  //! weights. See migrations/whole_weights.hpp.
   bool whole_master_weights = false;
   bool warms_up = false;  //!< See state_flags.
 };

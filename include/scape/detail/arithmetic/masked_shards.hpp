@@ -97,7 +97,7 @@ SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE bool is_skipped(bool const* skip) noexcept
   return skip != nullptr && *skip;
 }
 
-//! The functor of for_each_selected() that leaves unselected elements alone.
+//! A per-element callback that does nothing.
 struct ignore_element {
   template <class... Arguments>
   SCAPE_HOST_DEVICE void operator()(Arguments...) const noexcept {}

@@ -69,15 +69,14 @@ void launch_over_shards(caller who, cuda_context const& ctx, masked_shards const
   });
 }
 
-template <class Selected, class Each>
+template <class Selected>
 __global__ void __launch_bounds__(window_threads)
     visit_selected(shard_table const __grid_constant__ shards, ranked_mask mask, bool const* skip,
-                   Selected selected, Each each) {
+                   Selected selected) {
   if (is_skipped(skip)) return;
   auto const shard = shards.current();
   for_each_window(shard, mask, [&](warp_window const& w) {
     auto const first = shard.begin + w.begin;
-    for (int i = w.lane; i < w.length; i += warp_size) each(first + i);
     auto const* const at = w.list();
     w.for_each_value([&](int r) { selected(first + at[r], shard.packed + w.packed + r); });
   });
@@ -213,11 +212,10 @@ struct mask_index<cuda_context> {
   }
 };
 
-template <class Selected, class Each = ignore_element>
+template <class Selected>
 void for_each_selected(caller who, cuda_context const& ctx, masked_shards const& shards,
-                       Selected const& selected, Each const& each = {}) {
-  cuda::launch_over_shards(who, ctx, shards, no_messages, cuda::visit_selected<Selected, Each>,
-                           selected, each);
+                       Selected const& selected) {
+  cuda::launch_over_shards(who, ctx, shards, no_messages, cuda::visit_selected<Selected>, selected);
 }
 
 template <class Dense>

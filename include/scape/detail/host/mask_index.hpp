@@ -115,16 +115,14 @@ template <permutable Dense>
          (is_tensor_view<Dense> || std::none_of(ranges.begin(), ranges.end(), is_frozen));
 }
 
-//! Calls each(element) for every element, then selected(element, packed index) if its bit is set.
-template <class Selected, class Each = ignore_element>
+//! Calls selected(element, packed index) for every element whose bit is set.
+template <class Selected>
 void for_each_selected(caller, host_context const& ctx, masked_shards const& shards,
-                       Selected const& selected, Each const& each = {}) {
+                       Selected const& selected) {
   if (is_skipped(shards.skip)) return;
   for_each_message(shards, no_messages, [&](shard_message const& m) {
     for_each_window(ctx, shards, m.shard, selected, [&](window const& w) {
       auto const begin = shards.begin(m.shard), packed = m.packed + w.packed;
-      auto const local = each;  // stores cannot alias a copy, so the loop vectorizes
-      for (auto i = begin + w.begin, end = i + w.length; i < end; ++i) local(i);
       w.for_each_set([&](std::int64_t i, std::int64_t r) { selected(begin + i, packed + r); });
     });
   });

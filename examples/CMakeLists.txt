@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 add_executable(quickstart quickstart/quickstart.cpp)
-target_link_libraries(quickstart PRIVATE scape_development scape::core)
+target_link_libraries(quickstart PRIVATE scape_development)
 
 add_subdirectory(c_interface)
 add_subdirectory(compose)
@@ -41,7 +41,7 @@ if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-O3
 endif()
 
 add_library(scape_gpt STATIC support/corpus.cpp support/gpt.cpp)
-target_link_libraries(scape_gpt PUBLIC scape_eigen PRIVATE scape::core)
+target_link_libraries(scape_gpt PUBLIC scape_eigen PRIVATE scape::scape)
 target_compile_definitions(scape_gpt PUBLIC SCAPE_EXAMPLES_CORPUS="${SCAPE_EXAMPLES_CORPUS}")
 if(SCAPE_MPI)
   target_link_libraries(scape_gpt PUBLIC scape::mpi)
@@ -59,13 +59,13 @@ target_compile_options(train_gpt_support PRIVATE -O0)
 set_target_properties(train_gpt_support PROPERTIES UNITY_BUILD ON)
 
 add_executable(train_gpt train_gpt/train_gpt.cpp)
-target_link_libraries(train_gpt PRIVATE scape_gpt scape::core train_gpt_support)
+target_link_libraries(train_gpt PRIVATE scape_gpt scape::scape train_gpt_support)
 set_target_properties(train_gpt PROPERTIES
   RUNTIME_OUTPUT_DIRECTORY ${CMAKE_CURRENT_BINARY_DIR}/train_gpt)
 
 # The README's demo: train_gpt with only the optimizer that its suite `quick` needs.
 add_executable(train_gpt_quick EXCLUDE_FROM_ALL train_gpt/train_gpt.cpp)
-target_link_libraries(train_gpt_quick PRIVATE scape_gpt scape::core train_gpt_support)
+target_link_libraries(train_gpt_quick PRIVATE scape_gpt scape::scape train_gpt_support)
 target_compile_definitions(train_gpt_quick PRIVATE SCAPE_EXAMPLES_QUICK)
 
 add_subdirectory(basis_rotation)

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 # One program per communicator. ../primitives/cuda builds NCCL's, with the other GPU programs.
 add_library(collectives_sweep STATIC sweep.cpp)
-target_link_libraries(collectives_sweep PUBLIC scape_development scape::core
+target_link_libraries(collectives_sweep PUBLIC scape_development
                                         PRIVATE benchmark::benchmark)
 target_include_directories(collectives_sweep PUBLIC .. ${PROJECT_SOURCE_DIR}/tests)
 

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 add_executable(scaling scaling.cpp)
-target_link_libraries(scaling PRIVATE scape_report scape::core)
+target_link_libraries(scaling PRIVATE scape_report scape::scape)
 
 if(SCAPE_BUILD_TESTS)
   add_test(NAME scaling_cli

@@ -14,7 +14,7 @@ foreach(source IN LISTS sources)
   string(REGEX REPLACE "\\.cu$" "" name cuda_${source})
   add_executable(${name} ${source})
   target_link_libraries(${name} PRIVATE
-    scape_development scape::core ${library} benchmark::benchmark benchmark::benchmark_main)
+    scape_development ${library} benchmark::benchmark benchmark::benchmark_main)
   target_include_directories(${name} PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
   list(APPEND programs ${name})
 endforeach()
@@ -24,9 +24,9 @@ if(TARGET scape::nccl)
   target_link_libraries(cuda_bench_collectives PRIVATE collectives_sweep scape::nccl)
   list(APPEND programs cuda_bench_collectives)
   add_executable(nccl_trips EXCLUDE_FROM_ALL ../../step/nccl/trips.cu)
-  target_link_libraries(nccl_trips PRIVATE scape_development scape::core scape::nccl)
+  target_link_libraries(nccl_trips PRIVATE scape_development scape::nccl)
   add_executable(nccl_late_rank EXCLUDE_FROM_ALL ../../step/nccl/late_rank.cu)
-  target_link_libraries(nccl_late_rank PRIVATE scape_development scape::core scape::nccl)
+  target_link_libraries(nccl_late_rank PRIVATE scape_development scape::nccl)
 endif()
 
 # What `bootstrap.sh gpu-bench` builds and runs.
@@ -36,7 +36,7 @@ file(GENERATE OUTPUT programs.txt CONTENT "$<JOIN:${programs},\n>\n")
 
 # One rank's steps for a profiler or step_counters.sh; built on request.
 add_executable(cuda_step_counters EXCLUDE_FROM_ALL step_counters.cu)
-target_link_libraries(cuda_step_counters PRIVATE scape_development scape::core scape::cuda)
+target_link_libraries(cuda_step_counters PRIVATE scape_development scape::cuda)
 
 # Registers and spills of all kernels on real architectures, as a table; needs no device.
 add_custom_target(kernel_report

@@ -86,8 +86,7 @@ END
 says 'at 1gbit, from 20 to 100 ms$' '^scape +1\.50$' \
   'at 1gbit with 0\.1% loss, from 20 to 60 ms$' '^scape +4\.00$'
 
-# Its own peers select the synthetic workload.
-step --peers scape fp32-tuned --help
+step --workload synthetic --help
 says '^The workload synthetic'
 
 step --size 1 --layer-ms 1 --steps 2 --warmup 2 --rounds 1 --dtype bfloat16 \

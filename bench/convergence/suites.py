@@ -18,14 +18,13 @@ WARM_UP = "ramp=0.75 ramp_power=0.5"  # for runs without damping
 RECOMMENDED = "damping=8 delay=1 ramp=0 ramp_length=64"
 # The settings for the slowest links take twice that rate.
 RECOMMENDED_SLOW_LINK = f"{RECOMMENDED} damping=16 wire=ternary block_length=16 density=0.055"
-TERNARY = "damping=8 delay=1 ramp=0 wire=ternary block_length=16"
+DAMPED_TERNARY = "damping=8 delay=1 ramp=0 wire=ternary block_length=16"
 DENSE_DAMPED = "damping=8 ramp=0 density=1 wire=float32"
 SPARSE_GPT = f"workload=train_gpt density=0.01 {WARM_UP}"
 SMALL_LLAMA = f"epochs=4 {BEST_BATCH}"
 MEDIUM_LLAMA = "epochs=4 batch=64 size=2 steps=2000"  # the second of bench.ladder
 LARGE_LLAMA = "epochs=4 batch=64 size=3 steps=3000"
 DISTILGPT2 = "epochs=1 workload=finetune model=distilbert/distilgpt2 steps=200"
-SPARSE_MEDIUM = f"{MEDIUM_LLAMA} density=0.01 {WARM_UP} lr=3e-3"
 DELAY_PAIRS = "seed=1,2,3 delay=0,1"
 
 # Each peer's best setting on two seeds, then its neighbours on one.
@@ -211,7 +210,7 @@ SUITES = {
     ],
     # At equal tokens. A third of the steps sends a third of the bytes that the table shows.
     "fewest_bytes": [
-        f"{TERNARY} batch=192 steps=333 density=0.045 lr=9e-3 seed=2",
+        f"{DAMPED_TERNARY} batch=192 steps=333 density=0.045 lr=9e-3 seed=2",
         f"{BEST_BATCH} {FEW_SPARSELOCO} interval=16 outer_lr=0.4,0.6,0.8 seed=2",
         f"{BEST_BATCH} {FEW_SPARSELOCO} density=0.021 outer_lr=0.5 seed=2",
         f"{FEW_SPARSELOCO} batch=192 steps=333 interval=4 density=0.033 lr=8e-3 seed=2",
@@ -240,34 +239,6 @@ SUITES = {
         f"{SPARSE_GPT} steps=4000",
         "workload=train_gpt method=dense steps=2000,4000",
     ],
-    "ladder_medium": [
-        f"{SPARSE_MEDIUM} ramp=1 ramp_power=0.4 seed=1,2",
-        f"{SPARSE_MEDIUM} lr=2.1e-3",
-        f"{SPARSE_MEDIUM} rule=adams lr=1.5e-3",
-    ],
-    "one_percent": [
-        f"{LONG_RUN} lr=6e-3 method=dense",
-        f"{LONG_RUN} density=0.01 {STEEP_RAMP} lr=6e-3",
-        f"{LONG_RUN} density=0.01 {STEEP_RAMP} lr=3e-3 rule=adams",
-        f"{LONG_RUN} density=0.01 {STEEP_RAMP} lr=6e-3 ranks=16 skew=1",
-        f"{LONG_RUN} density=0.01 ramp=0.7 ramp_power=0.5 flush=1 lr=5e-3 ranks=16 skew=1",
-        "workload=train_gpt seed=1,2 density=0.01",
-        f"workload=train_gpt seed=1,2 density=0.01 {STEEP_RAMP}",
-    ],
-    "llama": [
-        "seed=1,2 ranks=4,16 skew=0,1",
-        "seed=1,2 density=0.02 lr=4e-3 ranks=4,16 skew=0,1",
-        "seed=1,2 rule=adams ranks=4,16 skew=0,1",
-    ],
-    "train_gpt": [
-        "workload=train_gpt seed=1,2 rule=adamw,adams",
-        "workload=train_gpt seed=1,2 density=0.02",
-        "workload=train_gpt seed=1,2 steps=750 density=0.3 lr=8e-3",
-        "workload=train_gpt seed=1,2 steps=750 density=0.3 rule=adams",
-    ],
-    "large_batch": ["batch=64 steps=1000 lr=6e-3 ranks=4,64 skew=0,1"],
-    "finetune": ["workload=finetune"],
-    "beta2": ["beta2=0.999", "beta2=0.999 ranks=16 skew=1"],
     "regression": ["workload=regression seed=1,2 ranks=4,16 skew=0,1"],
     "blocks": [
         "block_length=16 rule=adamw,adams",

@@ -26,24 +26,15 @@ from .launcher import LOOPBACK
 
 # These are modules, each with a class WORKLOAD.
 WORKLOADS = ("layers", "messages", "synthetic", "pretrained", "gpt")
-SYNTHETIC_PEERS = ("fp32-", "bf16-", "hidden")  # how the names of its own peers begin
-
-
-def default_workload(engine: str) -> str:
-    parser = argparse.ArgumentParser(add_help=False)
-    parser.add_argument("--peers", nargs="*", default=[])
-    peers = parser.parse_known_args()[0].peers
-    synthetic = engine == "mpi" or any(peer.startswith(SYNTHETIC_PEERS) for peer in peers)
-    return "synthetic" if synthetic else "layers"
 
 
 def main() -> None:
     choice = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    default = "(default: layers; synthetic with its peers or with --engine mpi)"
+    default = "(default: layers; synthetic with --engine mpi)"
     choice.add_argument("--workload", choices=WORKLOADS, help=default)
     choice.add_argument("--engine", choices=["torch", "mpi"], default="torch")
     chosen, _ = choice.parse_known_args()
-    chosen.workload = chosen.workload or default_workload(chosen.engine)
+    chosen.workload = chosen.workload or ("synthetic" if chosen.engine == "mpi" else "layers")
     parser = argparse.ArgumentParser(
         parents=[choice], epilog=table.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -107,7 +107,7 @@ def resume(path: Path, parts: dict[str, Any]) -> None:
     print(f"loaded step {saved['step']} from {path}", flush=True)
 
 
-def save(path: Path, parts: dict[str, Any], member: Membership, recipe: str = "none") -> None:
+def save(path: Path, parts: dict[str, Any], member: Membership, recipe: str) -> None:
     """All replicas call it, and the first one writes."""
     parts["optimizer"].consolidate_state_dict()
     if member.rank != 0:

@@ -87,10 +87,6 @@ class Traffic:
         ahead = 0 if self._entered_at is None else _posted_ahead() - self._entered_at
         return self._counted + ahead
 
-    @received.setter
-    def received(self, value: int) -> None:
-        self._counted += value - self.received
-
     def __enter__(self) -> Traffic:
         self._entered_at = _posted_ahead()
         # No collective has a kernel for BackendSelect, the last stop before the backend's.

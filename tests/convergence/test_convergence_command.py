@@ -94,10 +94,10 @@ def test_the_recommended_settings_keep_the_rate_and_betas_of_a_dense_run():
 
 
 def test_filters_pick_runs_and_baselines():
-    assert select(["all"], "seed=3", "ranks=64 skew=1") == parse_runs(
-        "batch=64 steps=1000 ranks=64 skew=1 lr=6e-3 seed=3"
+    assert select(["all"], "seed=3", "kill_every=100 delay=1") == parse_runs(
+        "batch=64 steps=1000 lr=6e-3 ramp=0.5 ranks=8 kill_every=100 delay=1 seed=3"
     )
-    assert [run.lr for run in select(["beta2"], only="method=dense")] == [1.5e-3, 3e-3, 6e-3]
+    assert [run.lr for run in select(["beta2=0.999"], only="method=dense")] == [1.5e-3, 3e-3, 6e-3]
 
 
 @pytest.mark.parametrize(

@@ -170,8 +170,6 @@ def every_kind(way):
 @on_host
 @pytest.mark.parametrize("way", ["plain", "overlap", "fsdp"])
 def test_each_kind_of_model(ranks, way):
-    if way == "fsdp" and not hasattr(fsdp, "fully_shard"):
-        pytest.skip("this torch has no public FSDP2")
     ranks(2, every_kind, way)
 
 

@@ -48,7 +48,7 @@ def test_the_example_keeps_a_later_checkpoint_that_arrives_while_it_writes(tmp_p
     optimizer = SimpleNamespace(
         consolidate_state_dict=bool, state_dict=lambda: torch.save({"step": 9}, path)
     )
-    save(path, {"optimizer": optimizer}, SimpleNamespace(rank=0, step=3))
+    save(path, {"optimizer": optimizer}, SimpleNamespace(rank=0, step=3), "none")
     assert torch.load(path) == {"step": 9} and [*tmp_path.iterdir()] == [path]
 
 

@@ -144,17 +144,16 @@ void bind_regrouping(nb::module_& m) {
   m.def(
       "move_state",
       [](process_group const& group, optimizer* next, optimizer* last, addresses weights,
-         std::int64_t steps, std::int64_t skipped, address stream, bool gives) {
+         std::int64_t steps, std::int64_t skipped, address stream) {
         if (next == nullptr && last == nullptr)
           throw std::invalid_argument("next and last are both None");
         auto moved = unlocked([&] {
           return (next != nullptr ? next : last)
-              ->move_state(group, next, last, gives, std::move(weights), {steps, skipped}, stream);
+              ->move_state(group, next, last, std::move(weights), {steps, skipped}, stream);
         });
         return std::pair(std::move(moved.lost), moved.received_bytes);
       },
-      "group"_a, "next"_a.none(), "last"_a.none(), "weights"_a, "steps"_a, "skipped"_a, "stream"_a,
-      "gives"_a = true);
+      "group"_a, "next"_a.none(), "last"_a.none(), "weights"_a, "steps"_a, "skipped"_a, "stream"_a);
 }
 
 //! Maps each recipe's name to its values, as keyword arguments of SparseAdamW.

@@ -151,10 +151,9 @@ class optimizer {
   //! See detail::halt(). No other thread may be in the optimizer.
   [[nodiscard]] virtual detail::progress progress(address stream) = 0;
   //! See detail::move_state(). `next` and `last` are this one, another of its class, or null.
-  //! Unless `last` `gives` its state, it only describes the weights. all_gather() on `next` may
-  //! follow.
+  //! all_gather() on `next` may follow.
   virtual detail::moved_state move_state(process_group const& group, optimizer* next,
-                                         optimizer* last, bool gives, addresses weights,
+                                         optimizer* last, addresses weights,
                                          detail::progress reached, address stream) = 0;
 };
 
@@ -388,14 +387,13 @@ class optimizer_of final : public optimizer {
     return optimizer_.halt(context(stream));
   }
   detail::moved_state move_state(process_group const& group, optimizer* next, optimizer* last,
-                                 bool gives, addresses weights, detail::progress reached,
+                                 addresses weights, detail::progress reached,
                                  address stream) override {
     detail::expect_equal(who(), "the number of weights", std::ssize(weights), tensor_count());
     auto* const to = dynamic_cast<optimizer_of*>(next);
     auto* const from = dynamic_cast<optimizer_of*>(last);
     detail::expect(to == next && from == last, who(), "the rules or the devices differ");
-    auto const own =
-        from != nullptr && gives ? std::optional(from->progress(stream)) : std::nullopt;
+    auto const own = from != nullptr ? std::optional(from->progress(stream)) : std::nullopt;
     weights_ = std::move(weights);
     group_communicator<Context> comm(group);
     auto ctx = context(stream);

@@ -158,6 +158,17 @@ numpy_bytes with_mean(record& own, host_bytes const& mean) {
                  [&](std::ostream& out) { result.save("state_dict", out); });
 }
 
+//! Returns the record with other `names` for its tensors.
+numpy_bytes with_names(record& own, std::vector<std::string> names) {
+  auto state = own.view();
+  detail::expect(names.size() == state.header.names.size(), "regroup",
+                 "the copies have different numbers of tensors");
+  state.header.names = std::move(names);
+  return written(0, [&](std::ostream& out) {
+    detail::save_checkpoint("regroup", out, state.header, state.sections);
+  });
+}
+
 //! Reads a saved state with load_ranges(). If it was saved after a failed step, `reached` gives the
 //! counts of taken and skipped steps to continue from, and `lost` lists old ranks without a record.
 loaded_state read_ranges(optimizer& core, address stream, detail::tensor_map const& map, int first,
@@ -202,7 +213,8 @@ void bind_resharding(nb::module_& m) {
       .def("verify", &record::verify, without_gil)
       .def("room_for_flight", room_for_flight)
       .def("mean_shard", mean_shard, "nodes"_a, "round_bytes"_a, without_gil)
-      .def("with_mean", with_mean, "mean"_a, without_gil);
+      .def("with_mean", with_mean, "mean"_a, without_gil)
+      .def("with_names", with_names, "names"_a, without_gil);
 
   nb::class_<placed_vector>(m, "PlacedVector")
       .def(nb::init<counts, counts, counts, int>(), "begins"_a, "lengths"_a, "boundaries"_a,

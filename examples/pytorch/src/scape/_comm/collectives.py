@@ -53,13 +53,6 @@ def maximum_over(group: dist.ProcessGroup | None, values: torch.Tensor) -> None:
     _all_reduce(comm, values, dist.ReduceOp.MAX, partial(torch.amax, dim=0))
 
 
-def reduce_scatter(group: dist.ProcessGroup | None, own: torch.Tensor, whole: torch.Tensor) -> None:
-    """Fills `own` with this rank's block of the sum of `whole`."""
-    comm = Communicator(group, own.device)
-    comm.run(dist.reduce_scatter_tensor, own, whole)
-    comm.confirm()
-
-
 def all_gather(group: dist.ProcessGroup | None, whole: torch.Tensor, own: torch.Tensor) -> None:
     """Fills `whole` with every rank's `own`, in the group's order."""
     comm = Communicator(group, own.device)

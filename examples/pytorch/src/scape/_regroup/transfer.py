@@ -182,9 +182,8 @@ def equalize_copies(replica: Replica) -> list[Callable[[], None]]:
 def _adopt(parameter_set: ParameterSet, state: torch.Tensor) -> None:
     """Loads another rank's saved `state` into `parameter_set`. The tensor names in it are replaced
     with this rank's, because pipeline stages name a tied tensor differently."""
-    header, names = Record(state).header, [span.name for span in parameter_set.engine.spans]
-    if header["names"] != names:
-        sections = {key: state[at : at + size] for key, (at, size) in header["sections"].items()}
-        state = torch.from_numpy(_core.write_record({**header, "names": names}, sections))
+    record, names = Record(state), [span.name for span in parameter_set.engine.spans]
+    if record.layout.names != names:
+        state = torch.from_numpy(record.core.with_names(names))
     _, restore = parameter_set.engine.read_own(state)
     restore()

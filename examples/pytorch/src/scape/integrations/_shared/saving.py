@@ -70,7 +70,7 @@ def _expect_saveable(
     None to skip the access test. `other_tensors` are rank-local tensors that will also be saved.
     """
     # Wait first, because the checks below may run collectives if param_groups has changed.
-    wait_for_all_ranks()
+    _meet()
     try:
         for optimizer in optimizers:
             _frameworks.expect_saveable(optimizer)
@@ -153,19 +153,13 @@ def whole_state(optimizer: SparseOptimizer, writes: bool) -> dict[str, Any]:
     return state
 
 
-def wait_for_all_ranks() -> None:
-    """Waits until all ranks have begun to save, and explains the problem if some do not.
-
-    Scripts written for DDP may save on the main process alone. A collective would then be matched
-    with the other ranks' next step and hang or fail obscurely, so this barrier uses the store.
-    """
-    _meet()
-
-
 def _meet(refusal: str | None = None) -> None:
     """Runs a barrier through the store. If a rank passes an error message as `refusal`, the other
     ranks raise it as a RuntimeError. A rank that times out undoes its arrival, so that a later save
     on all ranks still works.
+
+    Scripts written for DDP may save on the main process alone. A collective would then be matched
+    with the other ranks' next step and hang or fail obscurely, so this barrier uses the store.
     """
     global _meetings
     store, key = c10d.default_store(), f"scape/save/{_meetings}"

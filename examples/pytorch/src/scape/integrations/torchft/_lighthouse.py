@@ -58,7 +58,6 @@ class Round(NamedTuple):
 
     reports: list[Report]
     quorum_id: int
-    has_other_version: bool
 
 
 class Notes(NamedTuple):
@@ -92,9 +91,7 @@ class Notes(NamedTuple):
 def round_of(participants: Sequence[Any], quorum_id: int) -> Round:
     data = {p.replica_id: p.data for p in participants if isinstance(p.data, dict)}
     reports = (decode(name, each.get(FORMAT)) for name, each in data.items())
-    earlier = ((name, each.get("scape 1")) for name, each in data.items())
-    is_mixed = any(isinstance(old, dict) and old.get("name") == name for name, old in earlier)
-    return Round(roster.in_order(filter(None, reports)), quorum_id, is_mixed)
+    return Round(roster.in_order(filter(None, reports)), quorum_id)
 
 
 def notes_in(page: str) -> Notes:

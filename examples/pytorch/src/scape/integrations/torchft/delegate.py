@@ -22,7 +22,6 @@ from ... import _frameworks
 from . import _handover, network
 from . import _roster as roster
 from ._beacon import Beacon
-from ._lighthouse import CALL as CALL  # Re-exported for compatibility.
 from ._lighthouse import Lighthouse, Round
 from ._lookout import RETURN_SECONDS, Lookout
 from ._report import Report, digest
@@ -372,9 +371,7 @@ class Delegate:
         has_ended = self._has_ended(alike)
         if not own.store or own.store != self._report.store:
             return None
-        if heard.has_other_version and not own.has_joined:
-            self._refuse("other replicas have an earlier version of scape")
-        elif own.kind != (kind := roster.ruling_kind(heard.reports)):
+        if own.kind != (kind := roster.ruling_kind(heard.reports)):
             if facts := next((r.facts for r in heard.reports if r.kind == kind and r.facts), None):
                 self._refuse(roster.difference(self._facts, facts))
         elif own.name in refused:

@@ -19,31 +19,18 @@
 
 namespace scape {
 
-//! Where an error was raised.
-struct source_location {
-  char const* file = "";
-  unsigned line = 0;
-  static constexpr source_location current(char const* file = __builtin_FILE(),
-                                           unsigned line = __builtin_LINE()) noexcept {
-    return {file, line};
-  }
-};
-
 //! Base of everything scape throws. `rank()` and `size()` are -1 outside a communicator.
 class error : public std::runtime_error {
  public:
-  SCAPE_NOINLINE error(std::string operation, std::string const& what, int rank = -1, int size = -1,
-                       source_location where = source_location::current())
+  SCAPE_NOINLINE error(std::string operation, std::string const& what, int rank = -1, int size = -1)
       : std::runtime_error(compose(operation, what, rank, size)),
         operation_(std::move(operation)),
         rank_(rank),
-        size_(size),
-        where_(where) {}
+        size_(size) {}
 
   [[nodiscard]] std::string const& operation() const noexcept { return operation_; }
   [[nodiscard]] int rank() const noexcept { return rank_; }
   [[nodiscard]] int size() const noexcept { return size_; }
-  [[nodiscard]] source_location where() const noexcept { return where_; }
 
  private:
   SCAPE_COLD static std::string compose(std::string_view operation, std::string_view what, int rank,
@@ -81,24 +68,20 @@ class error : public std::runtime_error {
   std::string operation_;
   int rank_;
   int size_;
-  source_location where_;
 };
 
 //! A caller's argument is wrong. Thrown before anything has been changed or enqueued.
 class argument_error : public error {
  public:
-  argument_error(std::string operation, std::string const& what, int rank = -1, int size = -1,
-                 source_location where = source_location::current())
-      : error(std::move(operation), what, rank, size, where) {}
+  using error::error;
 };
 
 //! A peer failed, left, never came, or disagrees. `peer()` is its rank, -1 where the backend cannot
 //! tell.
 class peer_error : public error {
  public:
-  peer_error(std::string operation, std::string const& what, int peer, int rank, int size,
-             source_location where = source_location::current())
-      : error(std::move(operation), what, rank, size, where), peer_(peer) {}
+  peer_error(std::string operation, std::string const& what, int peer, int rank, int size)
+      : error(std::move(operation), what, rank, size), peer_(peer) {}
   [[nodiscard]] int peer() const noexcept { return peer_; }
 
  private:
@@ -108,17 +91,13 @@ class peer_error : public error {
 //! A saved state cannot be written, read or used. Nothing was loaded.
 class checkpoint_error : public error {
  public:
-  checkpoint_error(std::string operation, std::string const& what, int rank = -1, int size = -1,
-                   source_location where = source_location::current())
-      : error(std::move(operation), what, rank, size, where) {}
+  using error::error;
 };
 
 //! The system refused the threads or the memory for a request that is within scape's limits.
 class resource_error : public error {
  public:
-  resource_error(std::string operation, std::string const& what, int rank = -1, int size = -1,
-                 source_location where = source_location::current())
-      : error(std::move(operation), what, rank, size, where) {}
+  using error::error;
 };
 
 namespace detail {
@@ -133,53 +112,48 @@ struct caller {
   constexpr caller(std::string_view op, int rank_of_size, int of) noexcept
       : operation(op), rank(rank_of_size), size(of) {}
 
-  [[noreturn]] SCAPE_COLD void fail(std::string const& what,
-                                    source_location where = source_location::current()) const {
-    throw argument_error(std::string(operation), what, rank, size, where);
+  [[noreturn]] SCAPE_COLD void fail(std::string const& what) const {
+    throw argument_error(std::string(operation), what, rank, size);
   }
 };
 
 //! Keeps the making of a message out of the function that checks.
 template <class Text>
-[[noreturn]] SCAPE_COLD void fail_with(caller const& who, Text const& what, source_location where) {
+[[noreturn]] SCAPE_COLD void fail_with(caller const& who, Text const& what) {
   if constexpr (std::invocable<Text>) {
-    who.fail(what(), where);
+    who.fail(what());
   } else {
-    who.fail(std::string(what), where);
+    who.fail(std::string(what));
   }
 }
 
 //! Throws argument_error with `what` unless `ok`.
-inline void expect(bool ok, caller who, std::string_view what,
-                   source_location where = source_location::current()) {
-  if (!ok) fail_with(who, what, where);
+inline void expect(bool ok, caller who, std::string_view what) {
+  if (!ok) fail_with(who, what);
 }
 
 //! Throws argument_error with what() unless `ok`: checks of a step compose no text in vain.
 template <std::invocable Text>
-void expect(bool ok, caller who, Text const& what,
-            source_location where = source_location::current()) {
-  if (!ok) fail_with(who, what, where);
+void expect(bool ok, caller who, Text const& what) {
+  if (!ok) fail_with(who, what);
 }
 
 //! Throws argument_error "<name> is <got>, expected <want>; <advice>" unless got == want.
 SCAPE_NOINLINE inline void expect_equal(caller who, std::string_view name, std::int64_t got,
-                                        std::int64_t want, std::string_view advice = {},
-                                        source_location where = source_location::current()) {
+                                        std::int64_t want, std::string_view advice = {}) {
   auto const what = [=] {
     return concat({name, " is ", got, ", expected ", want, advice.empty() ? "" : "; ", advice});
   };
-  expect(got == want, who, what, where);
+  expect(got == want, who, what);
 }
 
 //! Throws argument_error with both numbers when the scratch memory is too short.
-SCAPE_NOINLINE inline void expect_scratch(caller who, std::size_t got, std::size_t want,
-                                          source_location where = source_location::current()) {
+SCAPE_NOINLINE inline void expect_scratch(caller who, std::size_t got, std::size_t want) {
   auto const what = [=] {
     return concat({"the scratch memory has ", got, " bytes, ", want,
                    " are needed; see the *_bytes() function"});
   };
-  expect(got >= want, who, what, where);
+  expect(got >= want, who, what);
 }
 
 }  // namespace detail
@@ -188,9 +162,8 @@ SCAPE_NOINLINE inline void expect_scratch(caller who, std::size_t got, std::size
 template <class Code>
 class library_error : public error {
  public:
-  library_error(detail::caller who, Code code, std::string const& what,
-                source_location where = source_location::current())
-      : error(std::string(who.operation), what, who.rank, who.size, where), code_(code) {}
+  library_error(detail::caller who, Code code, std::string const& what)
+      : error(std::string(who.operation), what, who.rank, who.size), code_(code) {}
   [[nodiscard]] Code code() const noexcept { return code_; }
 
  private:

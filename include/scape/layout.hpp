@@ -97,8 +97,6 @@ struct layout_options {
 struct send_plan {
   std::vector<std::int64_t> counts;   //!< values per shard, P of them
   std::vector<std::int64_t> group_k;  //!< values per selection group
-  //! Prefix sums of `counts`, P + 1 of them. A hand-made plan may leave this empty.
-  std::vector<std::int64_t> offsets = {};
   //! The masks of this plan consist of the layout's blocks, and travel with one bit for each.
   bool whole_blocks = false;
   [[nodiscard]] std::int64_t total() const { return std::reduce(counts.begin(), counts.end()); }
@@ -127,14 +125,6 @@ class layout {
     int group = 0;
     bool frozen = false;
     bool matrices = false;  //!< their spans have shapes that damping uses
-  };
-
-  //! Shard-relative elements that share their scales; together they cover the shard.
-  struct scale_range {
-    index_range range = {};
-    float lr_scale = 1;
-    float decay_scale = 1;
-    bool frozen = false;
   };
 
   //! One sparse span of n elements.
@@ -223,10 +213,6 @@ class layout {
   }
   //! Whether any span has an lr_scale or a decay_scale other than 1.
   [[nodiscard]] bool has_scales() const noexcept { return has_scales_; }
-  [[nodiscard]] std::span<scale_range const> scales(int shard) const noexcept {
-    return std::span(scales_).subspan(first_scale_[at(shard)],
-                                      first_scale_[at(shard) + 1] - first_scale_[at(shard)]);
-  }
 
   //! k of one group of `length` elements: the nearest integer to density * length, at least 1 if
   //! both are positive (so that nothing waits for ever), at most length.
@@ -245,7 +231,6 @@ class layout {
       return exponent == 1 ? d : std::pow(d, exponent);
     };
     assign(plan.counts, at(shards_), 0);
-    assign(plan.offsets, at(shards_) + 1, 0);
     assign(plan.group_k, groups_.size(), 0);
     plan.whole_blocks = masks_are_blocks_;
     for (int p = 0; p < shards_; ++p) {
@@ -257,7 +242,6 @@ class layout {
         plan.group_k[g] = k_of(d, group.length / unit) * unit;
         plan.counts[at(p)] += plan.group_k[g];
       }
-      plan.offsets[at(p) + 1] = plan.offsets[at(p)] + plan.counts[at(p)];
     }
   }
   [[nodiscard]] send_plan plan(double density, double exponent = 1) const {
@@ -388,7 +372,6 @@ class layout {
       if (range.size() > 0) {
         bool const frozen = s.policy == span_policy::frozen;
         add_group_range(first_range_.back(), {range, s.group, frozen, detail::has_matrices(s)});
-        add_scale_range(first_scale_.back(), {range, s.lr_scale, s.decay_scale, frozen});
         auto& shared = s.policy == span_policy::always ? shared_always : shared_sparse;
         if (frozen || (s.policy == span_policy::sparse && s.density == 0.0)) {
           masks_are_blocks_ &= ends_block(s.offset) && ends_block(s.offset + s.length);
@@ -403,16 +386,6 @@ class layout {
     }
     first_group_.push_back(groups_.size());
     first_range_.push_back(ranges_.size());
-    first_scale_.push_back(scales_.size());
-  }
-
-  void add_scale_range(std::size_t first, scale_range next) {
-    if (scales_.size() > first && scales_.back().lr_scale == next.lr_scale &&
-        scales_.back().decay_scale == next.decay_scale && scales_.back().frozen == next.frozen) {
-      scales_.back().range.end = next.range.end;
-    } else {
-      scales_.push_back(next);
-    }
   }
 
   void add_group_range(std::size_t first, group_range next) {
@@ -477,8 +450,6 @@ class layout {
   std::vector<std::size_t> first_group_ = {0};
   std::vector<group_range> ranges_;
   std::vector<std::size_t> first_range_ = {0};
-  std::vector<scale_range> scales_;
-  std::vector<std::size_t> first_scale_ = {0};
   bool has_frozen_ = false;
   bool has_scales_ = false;
   int parameter_groups_ = 1;

@@ -21,7 +21,6 @@
 
 #include <scape/context/cuda.hpp>
 #include <scape/detail/cuda/launch.cuh>
-#include <scape/detail/cuda/packed_bitmask.cuh>
 #include <scape/detail/cuda/windows.cuh>
 #include <scape/packed_bitmask.hpp>
 
@@ -73,6 +72,16 @@ __global__ void __launch_bounds__(window_threads)
   bits = reduce(memory).Sum(bits);
   if (threadIdx.x == 0) atomicAdd(count, bits);
 }
+
+template <class Op>
+struct combine_words {
+  mask_word const* a;
+  mask_word const* b;
+  mask_word* out;
+  std::int64_t n;
+  Op op;
+  __device__ void operator()(std::int64_t w) const { out[w] = op(a[w], b[w]) & lanes_of(w, 0, n); }
+};
 
 template <class Index>
 struct write_index {
@@ -134,7 +143,7 @@ void combine_masks(caller who, cuda_context const& ctx, mask_word const* a, mask
 
 namespace packed_bitmask {
 
-//! Device scratch of select, for_each_set, unpack_indices, gather and scatter. Others need none.
+//! Device scratch of for_each_set, unpack_indices, gather and scatter. Others need none.
 [[nodiscard]] inline std::size_t scratch_bytes(std::int64_t elements) {
   return detail::cuda::rank_mask_bytes(mask_words(elements), 1);
 }
@@ -230,8 +239,7 @@ void scatter(cuda_context const& ctx, device_span<mask_word const> mask,
                                  in.data(), std::ssize(in), out.data());
 }
 
-// More operations on views. All that launch a kernel are templates, so that only programs that
-// call them compile it.
+// More operations on views.
 
 //! Sets bit i to predicate(i), for i < n. `mask` has n elements.
 template <class Predicate>
@@ -248,60 +256,6 @@ void pack_if(cuda_context const& ctx, Values const& values, Predicate const& pre
   detail::expect_equal("packed_bitmask::pack_if", "the size of the mask", mask.size,
                        std::ssize(detail::const_span(values)));
   pack_if(ctx, values, predicate, mask.words);
-}
-
-//! Sets bit i where bytes[i] is not 0.
-template <std::derived_from<cuda_context> Context = cuda_context>
-void pack_bytes(Context const& ctx, device_span<std::uint8_t const> bytes, bitmask_view mask) {
-  pack_if(ctx, bytes, detail::cuda::is_nonzero{}, mask);
-}
-
-//! Sets the bits at `indices`, which may come in any order and more than once, and clears all
-//! others. Indices outside the mask are ignored.
-template <detail::array_like Indices>
-requires std::integral<detail::value_of<Indices>>
-void pack_indices(cuda_context const& ctx, Indices const& indices, bitmask_view mask) {
-  constexpr auto op = "packed_bitmask::pack_indices";
-  auto const list = detail::const_span(indices);
-  detail::expect_disjoint(op, {{"the mask", mask.words}}, {{"the input", list}});
-  detail::expect_current_device(op, ctx);
-  if (mask.words.empty()) return;
-  detail::check_cuda(cudaMemsetAsync(mask.words.data(), 0, mask.words.size_bytes(), ctx.stream), op,
-                     "cudaMemsetAsync");
-  using set_bit = detail::cuda::set_indexed_bit<detail::value_of<Indices>>;
-  detail::cuda::for_each_index(op, ctx, std::ssize(list),
-                               set_bit{list.data(), mask.words.data(), mask.size});
-}
-
-//! *out = number of set bits below element i, 0 <= i <= mask.size.
-inline void rank(cuda_context const& ctx, const_bitmask_view mask, std::int64_t i,
-                 std::int64_t* out) {
-  detail::expect_rank_element(mask, i);
-  count(ctx, const_bitmask_view(mask.words, i), out);
-}
-
-//! *out = the element whose bit is the r-th set one, counted from 0; -1 if there are fewer.
-//! 0 <= r < mask.size.
-template <std::derived_from<cuda_context> Context = cuda_context>
-void select(Context const& ctx, const_bitmask_view mask, std::int64_t r, std::int64_t* out) {
-  constexpr auto op = "packed_bitmask::select";
-  detail::expect_current_device(op, ctx);
-  if (r < 0 || r >= mask.size) detail::no_such_bit(mask, r);
-  detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes(mask.size));
-  detail::cuda::expect_ranking_buffers(op, ctx, mask.words, {"the output", out, 1});
-  detail::check_cuda(cudaMemsetAsync(out, 0xff, sizeof(*out), ctx.stream), op, "cudaMemsetAsync");
-  for_each_set(ctx, mask, detail::cuda::write_selected{r, out});
-}
-
-//! Writes 1 or 0 to bytes[i] for each element. `bytes` has as many elements as the mask.
-template <std::derived_from<cuda_context> Context = cuda_context>
-void unpack_bytes(Context const& ctx, const_bitmask_view mask, device_span<std::uint8_t> bytes) {
-  constexpr auto op = "packed_bitmask::unpack_bytes";
-  detail::expect_current_device(op, ctx);
-  detail::expect_equal(op, "the number of bytes", std::ssize(bytes), mask.size);
-  detail::expect_disjoint(op, {{"the output", bytes}}, {{"the mask", mask.words}});
-  detail::cuda::for_each_index(op, ctx, mask.size,
-                               detail::cuda::unpack_byte{mask.words.data(), bytes.data()});
 }
 
 //! Writes the indices of the set bits in rising order, as many as there is room for.

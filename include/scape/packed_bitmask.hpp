@@ -20,7 +20,6 @@
 #include <limits>
 #include <ranges>
 #include <span>
-#include <string>
 #include <type_traits>
 #include <utility>
 
@@ -44,18 +43,6 @@ template <std::integral Index>
 void expect_index_type(caller who, std::span<mask_word const> mask) {
   expect(std::cmp_less_equal(mask.size(), std::numeric_limits<Index>::max() / mask_word_bits + 1),
          who, "the index type is too small for the mask");
-}
-
-inline void expect_rank_element(const_bitmask_view mask, std::int64_t i) {
-  if (i >= 0 && i <= mask.size) return;
-  throw argument_error("packed_bitmask::rank", "element " + std::to_string(i) + " is outside [0, " +
-                                                   std::to_string(mask.size) + "]");
-}
-
-[[noreturn]] inline void no_such_bit(const_bitmask_view mask, std::int64_t r) {
-  throw argument_error("packed_bitmask::select", "there is no set bit number " + std::to_string(r) +
-                                                     " in a mask of " + std::to_string(mask.size) +
-                                                     " elements");
 }
 
 template <std::integral Index>
@@ -225,60 +212,9 @@ void pack_if(host_context const& ctx, Values const& values, Predicate const& pre
   pack_if(ctx, v, predicate, mask.words);
 }
 
-//! Sets bit i where bytes[i] is not 0.
-inline void pack_bytes(host_context const& ctx, std::span<std::uint8_t const> bytes,
-                       bitmask_view mask) {
-  pack_if(
-      ctx, bytes, [](std::uint8_t byte) { return byte != 0; }, mask);
-}
-
-//! Sets the bits at `indices`, which may come in any order and more than once, and clears all
-//! others. Runs on the calling thread.
-template <std::ranges::contiguous_range Indices>
-requires std::integral<std::ranges::range_value_t<Indices>>
-void pack_indices(host_context const&, Indices const& indices, bitmask_view mask) {
-  detail::expect_disjoint("packed_bitmask::pack_indices", {{"the mask", mask.words}},
-                          {{"the input", std::span(indices)}});
-  for (auto const index : indices) {
-    if (std::cmp_less(index, 0) || std::cmp_greater_equal(index, mask.size)) {
-      throw argument_error(
-          "packed_bitmask::pack_indices",
-          "index " + std::to_string(index) + " is outside [0, " + std::to_string(mask.size) + ")");
-    }
-  }
-  std::ranges::fill(mask.words, mask_word{0});
-  for (auto const index : indices) {
-    auto const i = static_cast<std::size_t>(index);
-    mask.words[i / mask_word_bits] |= mask_word{1} << (i % mask_word_bits);
-  }
-}
-
 //! Number of set bits.
 [[nodiscard]] inline std::int64_t count(host_context const& ctx, const_bitmask_view mask) {
   return count(ctx, detail::whole_words(mask)) + std::popcount(detail::partial_word(mask));
-}
-
-//! Number of set bits below element i, 0 <= i <= mask.size.
-[[nodiscard]] inline std::int64_t rank(host_context const& ctx, const_bitmask_view mask,
-                                       std::int64_t i) {
-  detail::expect_rank_element(mask, i);
-  return count(ctx, const_bitmask_view(mask.words, i));
-}
-
-//! The element whose bit is the r-th set one, counted from 0. Throws argument_error if there are
-//! fewer. Runs on the calling thread.
-[[nodiscard]] inline std::int64_t select(host_context const&, const_bitmask_view mask,
-                                         std::int64_t r) {
-  auto left = r;
-  for (std::int64_t w = 0; left >= 0 && w < std::ssize(mask.words); ++w) {
-    auto word = mask.words[static_cast<std::size_t>(w)] & detail::lanes_of(w, 0, mask.size);
-    if (left < std::popcount(word)) {
-      for (; left > 0; --left) word &= word - 1;
-      return w * mask_word_bits + std::countr_zero(word);
-    }
-    left -= std::popcount(word);
-  }
-  detail::no_such_bit(mask, r);
 }
 
 //! Calls f(element, r) for the r-th set bit, for all r; in order on each thread.
@@ -286,24 +222,6 @@ template <std::invocable<std::int64_t, std::int64_t> F>
 void for_each_set(host_context const& ctx, const_bitmask_view mask, F const& f) {
   for_each_set(ctx, mask.words, [&](std::int64_t element, std::int64_t r) {
     if (element < mask.size) f(element, r);
-  });
-}
-
-//! Writes 1 or 0 to bytes[i] for each element. `bytes` has as many elements as the mask.
-inline void unpack_bytes(host_context const& ctx, const_bitmask_view mask,
-                         std::span<std::uint8_t> bytes) {
-  detail::expect_equal("packed_bitmask::unpack_bytes", "the number of bytes", std::ssize(bytes),
-                       mask.size);
-  detail::expect_disjoint("packed_bitmask::unpack_bytes", {{"the output", bytes}},
-                          {{"the mask", mask.words}});
-  ctx.parallel(mask.size, [=](int part, int parts) {
-    auto const [first, last] = detail::part_of(std::ssize(mask.words), part, parts);
-    for (auto w = first; w < last; ++w) {
-      auto const word = mask.words[static_cast<std::size_t>(w)];
-      auto* const to = bytes.data() + w * mask_word_bits;
-      auto const n = std::min(mask_word_bits, mask.size - w * mask_word_bits);
-      for (std::int64_t i = 0; i < n; ++i) to[i] = static_cast<std::uint8_t>(word >> i & 1);
-    }
   });
 }
 

@@ -62,46 +62,23 @@ void check_mask_conversions(std::int64_t n) {
   auto const elements = set_elements(flags);
   auto const words = with_dirty_tail<Backend>(flags);
   const_bitmask_view const mask(words, n);
-  auto from_bytes = with_dirty_tail<Backend>(make_mask("all", n)), from_indices = from_bytes;
   auto const iota = in_backend<Backend>(make_vector(n, [](auto i) { return i; }));
-  typename Backend::template vector<std::uint8_t> bytes(at(n), 9);
   typename Backend::template vector<std::int64_t> indices(elements.size()),
-      gathered(elements.size()), scattered(at(n), -1);
+      gathered(elements.size()), scattered(at(n), -1), count(1);
   Backend::run(ample_scratch, [&](auto const& ctx) {
-    bits::unpack_bytes(ctx, mask, bytes);
-    bits::pack_bytes(ctx, bytes, {from_bytes, n});
     bits::unpack_indices(ctx, mask, std::span(indices));
-    bits::pack_indices(ctx, indices, {from_indices, n});
+    if constexpr (Backend::cuda) {
+      bits::count(ctx, mask, &count[0]);
+    } else {
+      count[0] = bits::count(ctx, mask);
+    }
     bits::gather(ctx, mask, iota, std::span(gathered));
     bits::scatter(ctx, mask, gathered, std::span(scattered));
   });
-  CHECK(same_bits(bytes, std::vector<std::uint8_t>(flags.begin(), flags.end())));
-  CHECK(same_bits(from_bytes, packed(flags)));
+  CHECK(count[0] == std::ssize(elements));
   CHECK(same_bits(indices, elements));
-  CHECK(same_bits(from_indices, packed(flags)));
   CHECK(same_bits(gathered, elements));
   CHECK(same_bits(scattered, make_vector(n, [&](auto i) { return flags[at(i)] ? i : -1; })));
-}
-
-template <class Backend>
-void check_rank_and_select(std::int64_t n) {
-  auto const words = with_dirty_tail<Backend>(make_mask("alternating", n));
-  const_bitmask_view const mask(words, n);
-  auto const k = n / 2;
-  typename Backend::template vector<std::int64_t> got(4);
-  Backend::run(ample_scratch, [&](auto const& ctx) {
-    if constexpr (Backend::cuda) {
-      bits::count(ctx, mask, &got[0]);
-      bits::rank(ctx, mask, k, &got[1]);
-      bits::select(ctx, mask, k - 1, &got[2]);
-      bits::select(ctx, mask, k, &got[3]);
-    } else {
-      got = {bits::count(ctx, mask), bits::rank(ctx, mask, k), bits::select(ctx, mask, k - 1), -1};
-      CHECK(rejects([&] { return bits::select(ctx, mask, k); }, {"no set bit number"}));
-      CHECK(rejects([&] { return bits::rank(ctx, mask, n + 1); }, {"outside"}));
-    }
-  });
-  CHECK(same_bits(got, std::vector<std::int64_t>{k, k / 2, 2 * k - 1, -1}));
 }
 
 template <class Backend>
@@ -110,7 +87,6 @@ void check_mask_views() {
     CAPTURE(n);
     check_mask_algebra<Backend>(n);
     check_mask_conversions<Backend>(n);
-    if (n > 1) check_rank_and_select<Backend>(n);
   }
 }
 
@@ -154,7 +130,6 @@ void check_mask_overlaps() {
   bitmask_view const mask(words, 128), shifted{std::span(words).subspan(1), 128};
   auto const all = std::span(values);
   std::span const as_indices(reinterpret_cast<std::int64_t*>(words.data()), 2);
-  std::span const as_bytes(reinterpret_cast<std::uint8_t*>(words.data()), 8);
   layout const shape(128, 1);
   auto const refused = [](auto const& call) { return rejects(call, {"overlaps"}); };
   Backend::run(ample_scratch, [&](auto const& ctx) {
@@ -167,9 +142,6 @@ void check_mask_overlaps() {
     check_moves(mask);
     check_moves(mask.words);
     CHECK(refused([&] { bits::bit_or(ctx, mask, mask, shifted); }));
-    CHECK(refused([&] { bits::pack_indices(ctx, as_indices, mask); }));
-    CHECK(refused([&] { bits::pack_bytes(ctx, as_bytes, {words, 8}); }));
-    CHECK(refused([&] { bits::unpack_bytes(ctx, {words, 8}, as_bytes); }));
     auto const select_into = [&](std::span<mask_word> out) {
       partitioned_topk_mask(ctx, shape, shape.plan(0.5), 0, stored_score{scores.data()}, out,
                             {.exclude = mask.words});

@@ -304,7 +304,6 @@ TEST_CASE_TEMPLATE("a predicate gives a global mask, and any mask a plan", Backe
     auto const plan = plan_from_mask(ctx, r.p.l, r.mask);
     CHECK(same_bits(r.mask, r.p.mask));
     CHECK(plan.counts == r.p.plan.counts);
-    CHECK(plan.offsets.back() == plan.total());
     CHECK(std::reduce(plan.group_k.begin(), plan.group_k.end()) == plan.total());
   });
 }

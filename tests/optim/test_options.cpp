@@ -109,14 +109,7 @@ layout scaled_model(int ranks) {
           layout_options{.alignment = 1}};
 }
 
-TEST_CASE("a layout has scales and offsets") {
-  auto const l = scaled_model(2);
-  REQUIRE(l.scales(1).size() == 2);
-  CHECK(l.scales(1)[0].range == index_range{0, 50});
-  CHECK(l.scales(1)[0].lr_scale == 2);
-  CHECK(l.scales(0)[2].frozen);
-  CHECK(l.plan(0.1).offsets == std::vector<std::int64_t>{0, 23, 46});
-  CHECK(send_plan{{1, 2}, {1, 2}}.total() == 3);
+TEST_CASE("scales are finite, and enter the layout's fingerprint") {
   auto const scaled = [](float x) { return layout(1, 1, {{.length = 1, .lr_scale = x}}); };
   CHECK(scaled(1).fingerprint() != scaled(2).fingerprint());
   CHECK(rejects([&] { scaled(std::numeric_limits<float>::infinity()); }, {"scale"}));

@@ -94,11 +94,7 @@ class mpi_environment {
 };
 
 //! A started operation of an MPI communicator.
-class [[nodiscard]] mpi_handle
-    : public detail::basic_handle<detail::mpi_engine, detail::mpi_operation*, host_context> {
- public:
-  using basic_handle::basic_handle;
-};
+using mpi_handle = detail::basic_handle<detail::mpi_engine, detail::mpi_operation*, host_context>;
 
 //! What owning and other MPI communicators have in common. For one thread at a time.
 //!

@@ -95,11 +95,7 @@ class nccl_group {
 
 //! Work behind `wait` runs after the operation, and after what else is on the operation's stream by
 //! now: operations to be waited for apart want streams of their own.
-class [[nodiscard]] nccl_handle
-    : public detail::basic_handle<detail::nccl_engine, cudaStream_t, cuda_context> {
- public:
-  using basic_handle::basic_handle;
-};
+using nccl_handle = detail::basic_handle<detail::nccl_engine, cudaStream_t, cuda_context>;
 
 //! A rank with an NCCL communicator of its own. For one thread at a time, except `abort` and
 //! `check`. The destructor waits for what is enqueued, as `close` does, or aborts if the

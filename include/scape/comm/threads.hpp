@@ -51,11 +51,8 @@ struct thread_options {
 };
 
 //! A started operation of a thread_communicator.
-class [[nodiscard]] thread_handle
-    : public detail::basic_handle<detail::thread_engine, detail::thread_ticket, host_context> {
- public:
-  using basic_handle::basic_handle;
-};
+using thread_handle =
+    detail::basic_handle<detail::thread_engine, detail::thread_ticket, host_context>;
 
 //! One rank of a thread_group, which must outlive it. For one thread at a time. Destroying it means
 //! that the rank leaves: an operation it did not start fails on the others.

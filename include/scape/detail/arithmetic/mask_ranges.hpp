@@ -60,11 +60,9 @@ inline std::int64_t count_bits(std::span<mask_word const> mask) noexcept {
 inline void count_into_plan(layout const& layout, std::span<mask_word const> mask,
                             send_plan& plan) {
   plan.whole_blocks = false;
-  plan.offsets.assign(plan.counts.size() + 1, 0);
   auto const words = static_cast<std::size_t>(layout.words_per_shard());
   for (std::size_t p = 0; p < plan.counts.size(); ++p) {
     plan.counts[p] = count_bits(mask.subspan(p * words, words));
-    plan.offsets[p + 1] = plan.offsets[p] + plan.counts[p];
   }
 }
 

@@ -4,7 +4,6 @@
 //! @file
 //! Everything that needs only a C++20 compiler and threads. On Unix, checkpoint.hpp too.
 
-#include <scape/agreement.hpp>
 #include <scape/comm/self.hpp>
 #include <scape/comm/threads.hpp>
 #include <scape/concepts.hpp>

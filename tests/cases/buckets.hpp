@@ -17,7 +17,6 @@
 #include <utility>
 #include <vector>
 
-#include <scape/agreement.hpp>
 #include <scape/detail/comm/gather_values.hpp>
 
 #include "support/backends.hpp"

@@ -52,8 +52,6 @@ void check_mask_algebra(std::int64_t n) {
   CHECK(gives([&](auto& ctx, auto a) { bits::bit_or(ctx, a, b, a); }, std::logical_or<>()));
   CHECK(gives([&](auto& ctx, auto a) { bits::bit_xor(ctx, b, a, a); }, std::not_equal_to<>()));
   CHECK(gives([&](auto& ctx, auto a) { bits::and_not(ctx, a, b, a); }, std::greater<>()));
-  CHECK(gives([](auto& ctx, auto a) { bits::fill(ctx, a); }, [](bool, bool) { return true; }));
-  CHECK(gives([](auto& ctx, auto a) { bits::clear(ctx, a); }, [](bool, bool) { return false; }));
 }
 
 template <class Backend>

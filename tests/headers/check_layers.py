@@ -20,7 +20,7 @@ LAYERS = {
     "detail/cuda/failure_flag detail/cuda/mapped_memory detail/cuda/nvtx detail/cuda/seal "
     "synchronize",
     "communicators": "comm/gloo comm/host_staged comm/mpi comm/nccl comm/self comm/threads "
-    "comm/typed_operations detail/comm/* gather agreement hierarchy hierarchy/*",
+    "comm/typed_operations detail/comm/* gather hierarchy hierarchy/*",
     "masks": "detail/arithmetic/block_* detail/arithmetic/mask* detail/arithmetic/topk_key "
     "detail/arithmetic/verdict",
     "messages": "detail/arithmetic/message_set detail/arithmetic/outliers "

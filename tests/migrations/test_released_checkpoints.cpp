@@ -295,7 +295,7 @@ TEST_CASE("an inconsistent format 2 file with a valid checksum is refused") {
     auto streams = f.streams;
     auto const bytes = std::as_writable_bytes(std::span(streams[0]));
     std::memcpy(&bytes[prefix + word * index], &value, word);
-    scape::detail::fnv1a hash;
+    scape::detail::migrations::fnv1a hash;
     hash.add(bytes.first(prefix));
     hash.add(bytes.subspan(prefix, word * last));
     auto const sum = hash.value();

@@ -23,23 +23,23 @@ TEST_CASE("count_limit and a progress thread change no result") {
 }
 
 TEST_CASE("the progress thread finishes a reduction for a rank that is busy elsewhere") {
-  host_context const ctx;
+  host_context const host;
   mpi_communicator comm(MPI_COMM_WORLD, {.progress_thread = true});
   std::vector<int> sum(100000, 1);
-  auto handle = comm.all_reduce(ctx, sum, std::span(sum));
-  if (comm.rank() != 0) handle.wait(ctx);
+  auto handle = comm.all_reduce(host, sum, std::span(sum));
+  if (comm.rank() != 0) handle.wait(host);
   MPI_Barrier(MPI_COMM_WORLD);
-  handle.wait(ctx);
+  handle.wait(host);
   CHECK(sum == std::vector<int>(100000, comm.size()));
 }
 
 TEST_CASE("typed operations allocate only at first") {
-  host_context const ctx;
+  host_context const host;
   mpi_communicator comm;
   std::vector<float> data(30000);
   auto const step = [&] {
-    comm.all_reduce(ctx, data, std::span(data)).wait(ctx);
-    comm.broadcast(ctx, std::span(data), 0).wait(ctx);
+    comm.all_reduce(host, data, std::span(data)).wait(host);
+    comm.broadcast(host, std::span(data), 0).wait(host);
   };
   step();
   std::int64_t const before = allocation_count;

@@ -161,22 +161,6 @@ TEST_CASE("a step without delay first applies the changes that a loaded stream h
   });
 }
 
-TEST_CASE("a state has a format that earlier releases refuse only while changes are in flight") {
-  thread_backend::ranks(2, [](auto& comm) {
-    constexpr auto version_at = detail::checkpoint_magic.size();
-    for (int const count : {0, 3}) {
-      host_trainer r(comm, buckets::model_layout(2), delayed(with_buckets(count)));
-      for (int t = 0; t < 3; ++t) r.step();
-      auto state = r.saved();
-      CHECK(int{state[version_at]} == (count == 0 ? 10 : 11));
-      r.deliver();
-      CHECK(int{r.saved()[version_at]} == (count == 0 ? 6 : 7));
-      state[version_at] = 22;
-      CHECK(raises<checkpoint_error>([&] { r.load(state, r.read()); }, {"22", "a later release"}));
-    }
-  });
-}
-
 TEST_CASE("a rank that is lost during a delayed step fails the next one") {
   for (int const count : {0, 3}) {
     auto const run = [&](auto& comm) {

@@ -32,10 +32,6 @@ struct bit_xor_words {
 struct and_not_words {
   SCAPE_HOST_DEVICE mask_word operator()(mask_word a, mask_word b) const { return a & ~b; }
 };
-struct constant_word {
-  mask_word word;
-  SCAPE_HOST_DEVICE mask_word operator()(mask_word, mask_word) const { return word; }
-};
 
 //! The host implementation of combine(). Argument-dependent lookup finds the CUDA overload in
 //! packed_bitmask.cuh.
@@ -90,18 +86,6 @@ void bit_xor(Context const& ctx, const_bitmask_view a, const_bitmask_view b, bit
 template <execution_context Context = host_context>
 void and_not(Context const& ctx, const_bitmask_view a, const_bitmask_view b, bitmask_view out) {
   combine(ctx, a, b, out, detail::and_not_words{});
-}
-
-//! Sets all bits.
-template <execution_context Context = host_context>
-void fill(Context const& ctx, bitmask_view mask) {
-  combine(ctx, mask, mask, mask, detail::constant_word{~mask_word{0}});
-}
-
-//! Clears all bits.
-template <execution_context Context = host_context>
-void clear(Context const& ctx, bitmask_view mask) {
-  combine(ctx, mask, mask, mask, detail::constant_word{0});
 }
 
 }  // namespace packed_bitmask

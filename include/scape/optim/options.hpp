@@ -55,7 +55,7 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   int chunks = 0;
 
   bool bias_correction = true;   //!< of both moments
-  bool check_agreement = false;  //!< host only, for debugging: expect_agreement() before each step
+  bool check_agreement = false;  //!< host only, for debugging: compare the ranks before each step
   nan_policy nan = nan_policy::first;  //!< where the top-k ranks a NaN
   bool statistics = false;  //!< fill mask_overlap and residual_norm of the report (reads 4n bytes)
   //! make_optimizer takes its device memory from ncclMemAlloc and registers it with the

@@ -6,35 +6,58 @@
 //! options.check_agreement before every step.
 
 #include <algorithm>
+#include <array>
+#include <cstddef>
 #include <cstdint>
 #include <span>
+#include <string>
 
-#include <scape/agreement.hpp>
 #include <scape/detail/optimizer/same_start.hpp>
 #include <scape/detail/optimizer/state.hpp>
+#include <scape/gather.hpp>
 
 namespace scape::detail {
 
-//! Implements options.check_agreement: throws unless all ranks have the same step number, layout,
-//! wire format, mask and `weights_hash`. Collective, and only for the host backend.
+//! Implements options.check_agreement: throws peer_error unless all ranks have the same step
+//! number, layout, mask and `weights_hash`. The error blames a rank with the least common value.
+//! Collective, and only for the host backend.
 template <communicator C>
 SCAPE_COLD void expect_same_step(caller op, host_context const& ctx, optimizer_state<C>& s,
                                  std::uint64_t weights_hash) {
   auto const call = s.slots.calls();
   auto& b = s.buckets[0];
   b.densities.plan(call, b.plan);
-  agreement own{.operation = op.operation,
-                .element = wire_name(s.config.options.format),
-                .n = s.layout.size(),
-                .shards = s.layout.shards(),
-                .k = b.plan.total(),
-                .step = call,
-                .layout = s.layout.fingerprint()};
   s.synchronize(ctx);  // marks the optimizer as failed if a mask is lost
-  if (call >= std::max(s.config.options.lag, 1))
-    own.mask = scape::hash_of(s.masks.ring().wait(ctx, call));
-  own.weights = weights_hash;
-  scape::expect_agreement(ctx, *s.comm, own);
+  std::uint64_t mask_hash = 0;
+  if (call >= std::max(s.options().lag, 1))
+    mask_hash = hash_of<host_context>(op, std::as_bytes(s.masks.ring().wait(ctx, call)));
+
+  constexpr std::array names = {"k", "the step", "the layout's fingerprint", "the mask's hash",
+                                "the weights' hash"};
+  std::array const own = {static_cast<std::uint64_t>(b.plan.total()),
+                          static_cast<std::uint64_t>(call), s.layout.fingerprint(), mask_hash,
+                          weights_hash};
+  auto const all = gather(ctx, *s.comm, own);
+  if (std::count(all.begin(), all.end(), own) == std::ssize(all)) return;
+  for (std::size_t f = 0; f < own.size(); ++f) {
+    auto const votes = [&](auto const& of) {
+      return std::count_if(all.begin(), all.end(), [&](auto const& r) { return r[f] == of[f]; });
+    };
+    // If two values are equally common, the last rank is blamed and the first one is the model.
+    auto const fewer = [&](auto const& x, auto const& y) { return votes(x) < votes(y); };
+    auto const most = std::max_element(all.begin(), all.end(), fewer);
+    auto least = most;
+    for (auto r = all.begin(); r != all.end(); ++r) {
+      if ((*r)[f] != (*most)[f] && !fewer(*least, *r)) least = r;
+    }
+    if (least == most) continue;
+    auto const peer = static_cast<int>(least - all.begin());
+    throw peer_error(
+        std::string(op.operation),
+        concat({"the ranks disagree: ", names[f], " is ", (*least)[f], " on rank ", peer, " and ",
+                (*most)[f], " on rank ", most - all.begin(), "; give all ranks the same"}),
+        peer, op.rank, op.size);
+  }
 }
 
 //! Throws argument_error unless all ranks start with the same settings and state. Collective.

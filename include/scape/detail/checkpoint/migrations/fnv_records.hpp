@@ -4,16 +4,39 @@
 //! @file
 //! Readers for the records of release 0.2a, whose checksum is FNV-1a instead of XXH64.
 
+#include <cstddef>
 #include <cstdint>
+#include <cstring>
 #include <istream>
 #include <optional>
 #include <span>
 
-#include <scape/detail/base/fnv1a.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail::migrations {
+
+//! 64-bit FNV-1a, with eight bytes to a round.
+class fnv1a {
+ public:
+  void add(std::uint64_t word) noexcept { hash_ = (hash_ ^ word) * 0x100000001b3U; }
+  void add(std::span<std::byte const> bytes) noexcept {
+    std::uint64_t word = 0;
+    for (; bytes.size() >= sizeof(word); bytes = bytes.subspan(sizeof(word))) {
+      std::memcpy(&word, bytes.data(), sizeof(word));
+      add(word);
+    }
+    word = 0;
+    if (!bytes.empty()) {
+      std::memcpy(&word, bytes.data(), bytes.size());
+      add(word);
+    }
+  }
+  [[nodiscard]] std::uint64_t value() const noexcept { return hash_; }
+
+ private:
+  std::uint64_t hash_ = 0xcbf29ce484222325U;
+};
 
 //! The checksum pads each read to a multiple of 8 bytes, so a field that is read in pieces must be
 //! split at multiples of 8 bytes.

@@ -12,6 +12,8 @@
 #include <type_traits>
 #include <vector>
 
+#include <scape/detail/base/xxh64.hpp>
+
 namespace scape::testing {
 
 template <class Integer>
@@ -30,6 +32,13 @@ constexpr std::uint64_t scramble(std::uint64_t a, std::uint64_t b = 0, std::uint
     x ^= x >> 32;
   }
   return x;
+}
+
+template <class T>
+std::uint64_t hash_of(std::span<T const> values) noexcept {
+  scape::detail::xxh64 hash;
+  hash.add(std::as_bytes(values));
+  return hash.value();
 }
 
 //! Uniform in (0, 1).

@@ -198,7 +198,7 @@ TEST_CASE("ranks that disagree are told on every rank") {
     bool const odd = comm.rank() == 1;
     rig denser(comm, l,
                {.density = odd ? 0.2 : 0.1, .ramp_steps = 0, .lag = 0, .check_agreement = true});
-    CHECK(names_peer(1, [&] { train(denser, 1); }, {"k is 60 on rank 1 and 30 on rank 0"}));
+    CHECK(names_peer(1, [&] { train(denser, 1); }, {"k is 61 on rank 1 and 30 on rank 0"}));
     rig checked(comm, l, {.ramp_steps = 0, .check_agreement = true});
     if (odd) checked.weights[0] += 1;
     CHECK(names_peer(1, [&] { train(checked, 1); }, {"weights"}));

@@ -169,7 +169,8 @@ void run_rank(settings const& o, ncclUniqueId const& id, int rank, int size,
     std::printf(" %11s  of dense\n", "bytes");
   }
   auto const ramp = o.steps / 4;
-  train(comm, o, wait, "dense", {.density = 1, .format = scape::wire::float32});
+  train(comm, o, wait, "dense",
+        {.density = 1, .format = scape::wire::float32, .master_weights = false});
   train(comm, o, wait, "10 %", {.density = 0.1, .ramp_steps = ramp});
   train(comm, o, wait, "4 %", {.density = 0.04, .ramp_steps = ramp});
 }

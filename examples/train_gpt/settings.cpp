@@ -184,6 +184,7 @@ run make_run(settings const& s, std::string const& optimizer, double density, st
     r.sync.ramp_steps = 0;
     r.sync.damping = 0;
     r.sync.format = scape::wire::float32;
+    r.sync.master_weights = false;
     return r;
   }
   r.name += fmt::format("-{:g}", 100 * density);

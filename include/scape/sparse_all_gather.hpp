@@ -10,6 +10,7 @@
 #include <functional>
 #include <span>
 
+#include <scape/detail/primitives/rebuilt_weights.hpp>
 #include <scape/detail/primitives/sparse_all_gather.hpp>
 #include <scape/sparse_reduce_scatter.hpp>
 
@@ -56,6 +57,9 @@ template <communicator C, class Vector>
   }
   auto const dense = detail::written_reals<C>(vector);
   call.expect_gather(dense, values, residual);
+  bool const is_exact = mode == gather_mode::assign && detail::is_exact<Vector>(format);
+  detail::expect_gather_fits_rebuild(call.who, values.data(),
+                                     mode == gather_mode::delta || is_exact);
   detail::gathering<detail::real_of<Vector>> job{dense.data(), values.data()};
   job.residual = residual.empty() ? nullptr : residual.data();
   job.adds = mode == gather_mode::add;
@@ -70,12 +74,16 @@ template <communicator C, class Vector>
   detail::collective_call<C> const call("sparse_all_gather", ctx, comm, layout, plan, mask);
   auto const dense = detail::written_reals<C>(vector);
   call.expect_gather(dense);
+  detail::expect_gather_fits_rebuild(call.who, dense.data() + call.shards.begin(comm.rank()),
+                                     detail::is_exact<Vector>(format));
   detail::gathering<detail::real_of<Vector>> job{dense.data()};
   return job.start(call, format);
 }
 
 //! Changes the selected elements of `vector` on every rank, their owner included, as `mode` says,
 //! with one all-gather. Other elements are not touched. Equal vectors stay bitwise identical.
+//! Throws argument_error if `values` is the buffer that this thread's last rebuild has filled with
+//! new weights, and the mode would add them, or quantize them whole.
 //!
 //! @param values    plan.counts[comm.rank()] elements, packed
 //! @param vector    layout.size() elements
@@ -92,7 +100,8 @@ void sparse_all_gather(typename C::context_type const& ctx, C& comm, layout cons
       .wait(ctx);
 }
 
-//! In place: assigns the values that each owner has in its shard of `vector`, quantized.
+//! In place: assigns the values that each owner has in its shard of `vector`, quantized. After a
+//! rebuild in place, it throws argument_error unless the wire format keeps the weights exactly.
 template <communicator C, class Vector>
 void sparse_all_gather(typename C::context_type const& ctx, C& comm, layout const& layout,
                        send_plan const& plan, context_span<C, mask_word const> mask,

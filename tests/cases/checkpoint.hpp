@@ -53,6 +53,7 @@ inline sparse_optimizer_options checkpoint_options(int lag, wire format = wire::
   o.max_norm = 1;
   o.lag = lag;
   o.format = format;
+  o.master_weights = false;  // With a float32 wire, the masks are then the last section.
   return o;
 }
 

@@ -74,8 +74,11 @@ struct setting {
 inline std::vector<setting> settings() {
   constexpr float limit = 0.25F;
   auto const on = [&](wire format, double density = 0.1) {
-    return sparse_optimizer_options{
-        .density = density, .ramp_steps = 0, .max_norm = limit, .format = format};
+    return sparse_optimizer_options{.density = density,
+                                    .ramp_steps = 0,
+                                    .max_norm = limit,
+                                    .format = format,
+                                    .master_weights = false};
   };
   auto master = on(wire::float32), narrow = on(wire::float4);
   master.master_weights = true;

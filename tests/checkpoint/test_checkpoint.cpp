@@ -128,6 +128,7 @@ TEST_CASE("a file that lies, with hashes that are right, is refused") {
     CHECK(refused(flags_at, 3, "the flags in the file are unknown"));
     for (std::uint64_t const version : {5U, 23U})  // The rank follows in the same word.
       CHECK(refused(8, version, "expected 6 to 22"));
+    CHECK(refused(8, 23, "a later release"));
     // The last word of the masks belongs to the 36 elements of the second shard.
     CHECK(refused(file.size() - 16, ~std::uint64_t{0}, "beyond the end of a shard"));
     CHECK(refused(file.size() - 16, std::uint64_t{1} << 36, "beyond the end of a shard"));

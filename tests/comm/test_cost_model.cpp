@@ -71,7 +71,8 @@ TEST_CASE("the bytes are those that the optimizer reports") {
 
 TEST_CASE("a dense step, by hand") {
   // 1024 floats on 4 ranks: 3 messages of 1024 bytes each way, and 3 of 8.
-  auto const p = predict(slow, layout(1024, 4), {.density = 1, .format = wire::float32});
+  auto const p = predict(slow, layout(1024, 4),
+                         {.density = 1, .format = wire::float32, .master_weights = false});
   CHECK(p.bytes.values == 3072);
   CHECK(p.bytes.weights == 3072);
   CHECK(p.bytes.mask == 0);

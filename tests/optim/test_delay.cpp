@@ -161,16 +161,6 @@ TEST_CASE("a step without delay first applies the changes that a loaded stream h
   });
 }
 
-TEST_CASE("a state in flight has today's format, and a later format is refused") {
-  thread_backend::ranks(2, [](auto& comm) {
-    host_trainer r(comm, buckets::model_layout(2), delayed(with_buckets(3)));
-    for (int t = 0; t < 3; ++t) r.step();
-    auto state = r.saved();
-    CHECK(int{state[detail::checkpoint_magic.size()]++} == 22);
-    CHECK(raises<checkpoint_error>([&] { r.load(state, r.read()); }, {"23", "a later release"}));
-  });
-}
-
 TEST_CASE("a rank that is lost during a delayed step fails the next one") {
   for (int const count : {0, 3}) {
     auto const run = [&](auto& comm) {

@@ -69,6 +69,49 @@ TEST_CASE("the composed primitives follow sparse_optimizer bitwise with damping 
   compare(2, wire::float4, 1, 0);
 }
 
+TEST_CASE("a gather that would destroy a rebuild's weights is refused before it changes any") {
+  run_threads(1, [](thread_communicator& comm) {
+    layout const l(100, 1);
+    auto const plan = l.plan(1);
+    std::vector<mask_word> const mask = {~mask_word{0}, (mask_word{1} << 36) - 1};
+    std::vector<float> m(100), v(100), sums(100, 1), updated(100), weights(100, 3);
+    std::vector<std::uint16_t> age(100);
+    host_buffer const scratch(sparse_all_gather_bytes(l, plan, wire::float32));
+    host_context const ctx{scratch.bytes()};
+    rebuild_schedule<host_context> schedule(l, 0);
+    auto const gather_as = [&](wire format, gather_mode mode) {
+      sparse_all_gather(ctx, comm, l, plan, mask, updated, weights, format, mode);
+    };
+    auto const refused = [](auto const& call) { return rejects(call, {"gather_mode::delta"}); };
+
+    single_buffer_moment_rebuild<adamw>(ctx, schedule, mask, sums, {m, v, age}, {}, weights,
+                                        updated);
+    CHECK(refused([&] { gather_as(wire::float32, gather_mode::add); }));
+    CHECK(refused([&] { gather_as(wire::float4, gather_mode::assign); }));
+    CHECK(weights == std::vector<float>(100, 3));
+    gather_as(wire::float32, gather_mode::assign);
+    CHECK(weights == updated);
+    CHECK_NOTHROW(gather_as(wire::float4, gather_mode::add));  // The buffer is free for other uses.
+
+    single_buffer_moment_rebuild<adamw>(ctx, schedule, mask, sums, {m, v, age}, {}, weights);
+    CHECK(refused([&] { sparse_all_gather(ctx, comm, l, plan, mask, weights, wire::bfloat16); }));
+    CHECK_NOTHROW(sparse_all_gather(ctx, comm, l, plan, mask, weights, wire::float32));
+  });
+}
+
+TEST_CASE("by default, 16-bit weights follow updates far below their rounding on every wire") {
+  run_threads(2, [](thread_communicator& comm) {
+    for (auto const format :
+         {wire::float32, wire::bfloat16, wire::float8, wire::float4, wire::ternary}) {
+      auto opt = make_optimizer<adamw>(comm, {128, 2}, {.density = 1, .format = format});
+      std::vector<bfloat16> weights(128, bfloat16(1.0F));
+      std::vector<bfloat16> const gradient = weights;
+      for (int t = 0; t < 200; ++t) opt.step(weights, gradient, {.lr = 0x1p-12F});
+      CHECK(static_cast<float>(weights[70]) == doctest::Approx(1 - 200 * 0x1p-12).epsilon(0.004));
+    }
+  });
+}
+
 TEST_CASE("make_optimizer owns an offloaded residual, takes a pool, and resumes bitwise") {
   run_threads(2, [](thread_communicator& comm) {
     host_pool pool(2);

@@ -41,7 +41,7 @@ void step(benchmark::State& state, double density, scape::wire format) {
   auto const calls = from_environment("SCAPE_BENCH_CALLS", 20);
   scape::layout const layout(elements(), size);
   scape::sparse_optimizer_options const options{
-      .density = density, .ramp_steps = 0, .format = format};
+      .density = density, .ramp_steps = 0, .format = format, .master_weights = false};
   std::barrier<> everyone(size);
   std::vector<double> seconds(comms.size());
   std::int64_t bytes = 0;

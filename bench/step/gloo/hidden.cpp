@@ -25,9 +25,12 @@ constexpr std::size_t warm_up_steps = 3, timed_steps = 11;
 
 void time_steps(scape::gloo_communicator& comm, std::int64_t length,
                 std::chrono::milliseconds pause, int delay) {
-  auto opt = scape::make_optimizer<scape::adamw>(
-      comm, scape::layout(length, comm.size()),
-      {.density = 1, .ramp_steps = 0, .format = scape::wire::float32, .delay = delay});
+  auto opt = scape::make_optimizer<scape::adamw>(comm, scape::layout(length, comm.size()),
+                                                 {.density = 1,
+                                                  .ramp_steps = 0,
+                                                  .format = scape::wire::float32,
+                                                  .master_weights = false,
+                                                  .delay = delay});
   std::vector<float> weights(static_cast<std::size_t>(length)), gradient(weights.size(), 1);
   std::vector<double> seconds;
   while (seconds.size() < warm_up_steps + timed_steps) {

@@ -114,7 +114,7 @@ class trainer {
       return m;
     };
     scape::sparse_optimizer_options dense{
-        .density = 1, .ramp_steps = 0, .format = scape::wire::float32};
+        .density = 1, .ramp_steps = 0, .format = scape::wire::float32, .master_weights = false};
     done(time("dense fp32", dense));
     dense.format = scape::wire::bfloat16;
     done(time("dense bf16", dense));

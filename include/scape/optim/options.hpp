@@ -42,9 +42,9 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! a small all-gather. That read also keeps huge finite gradients from overflowing the residual.
   //! After 64 skipped steps in a row, and at each doubling, every rank warns on stderr.
   bool skip_nonfinite = true;
-  //! For 16-bit weights: the owner keeps what they leave out of float ones, 4 bytes for each. So it
-  //! does with every wire but float32.
-  bool master_weights = false;
+  //! A shard's owner keeps what 16-bit weights leave out of float ones, in 4 bytes for each. Only
+  //! wire::float32 can do without; with float weights, false then saves that memory.
+  bool master_weights = true;
   //! The residual, 4 bytes per parameter, is in memory of its own: for GPUs a pinned_buffer, which
   //! a step reads and writes once over the bus.
   bool offload_residual = false;

@@ -10,6 +10,7 @@
 
 #include <scape/detail/arithmetic/masked_shards.hpp>
 #include <scape/detail/host/update.hpp>
+#include <scape/detail/primitives/rebuilt_weights.hpp>
 #include <scape/moment_state.hpp>
 #include <scape/rebuild_schedule.hpp>
 
@@ -75,6 +76,8 @@ struct standalone_rebuild {
                        update_job<Weight*>{schedule.state_, schedule.ranges_, schedule.groups_, own,
                                            const_cast<Weight*>(weights.data())},
                        packed_values{sums.data(), out.data()});
+    void const* const written = updated ? static_cast<void const*>(out.data()) : weights.data();
+    rebuilt_weights = count > 0 ? written : nullptr;
   }
 };
 

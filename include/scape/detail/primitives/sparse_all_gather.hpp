@@ -10,8 +10,17 @@
 #include <scape/collective_handle.hpp>
 #include <scape/detail/arithmetic/replica.hpp>
 #include <scape/detail/primitives/checked_transfer.hpp>
+#include <scape/span.hpp>
 
 namespace scape::detail {
+
+//! Whether the wire format holds every element of a Vector exactly.
+template <class Vector>
+[[nodiscard]] constexpr bool is_exact(wire format) noexcept {
+  using element = real_of<Vector>;
+  bool const is_bfloat16 = sizeof(element) == 2 && !has_half_range<element>;
+  return format == wire::float32 || (format == wire::bfloat16 && is_bfloat16);
+}
 
 //! The state of one sparse_all_gather. Its three call operators complete the collective in wait(),
 //! supply this rank's values to pack(), and store all shards' values for unpack().

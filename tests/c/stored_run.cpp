@@ -79,24 +79,24 @@ void test_wrapper_checkpoint(c_rank const* self, char const* folder) {
   }
   wait_for_all_ranks();
 
-  auto half = split_in_halves(self);
+  auto pair = split_in_halves(self);
   scape_settings wrapper = SCAPE_SETTINGS_INITIALIZER;
   wrapper.damping = wrapper.delay = 0;
   wrapper.ramp_steps = 0;
   wrapper.buckets = 4;
-  auto const got = resume(half, wrapper, folder);
+  auto const got = resume(pair, wrapper, folder);
   expect_true(got.saved == want.saved, "the wrapper's weights");
   expect_true(distance(got.later, want.later) < 0.02F * distance(want.saved, want.later),
               "the wrapper's next steps");
 
   // The run had no warm-up, so the defaults begin none, but a caller may ask for one.
   scape_settings settings = SCAPE_SETTINGS_INITIALIZER;
-  auto const by_default = resume(half, settings, folder);
+  auto const by_default = resume(pair, settings, folder);
   expect_true(by_default.saved == want.saved, "the wrapper's weights with the defaults");
-  expect_true(resume(half, settings, folder, /*regroups=*/true).later == by_default.later,
+  expect_true(resume(pair, settings, folder, /*regroups=*/true).later == by_default.later,
               "no warm-up after a regroup");
-  expect_true(resume(half, without_warm_up(), folder).later == by_default.later, "no warm-up");
+  expect_true(resume(pair, without_warm_up(), folder).later == by_default.later, "no warm-up");
   check(scape_use_recipe(&settings, SCAPE_RECIPE_RECOMMENDED));
-  expect_true(resume(half, settings, folder).later != by_default.later, "the recipe's warm-up");
-  free_half(&half);
+  expect_true(resume(pair, settings, folder).later != by_default.later, "the recipe's warm-up");
+  free_half(&pair);
 }

@@ -366,7 +366,7 @@ TEST_CASE_TEMPLATE("wrong options and arguments are refused and change nothing",
       return rejects([&] { rig(comm, l, o); }, {"sparse_optimizer", text});
     };
     CHECK(refused([](auto& o) { o.ramp_steps = -1; }, "set ramp_steps"));
-    CHECK(refused([](auto& o) { o = {.damping = 0}; }, "ramp_steps is not set"));
+    CHECK(refused([](auto& o) { o.ramp_steps = -1, o.damping = 0; }, "ramp_steps is not set"));
     CHECK(refused([](auto& o) { o.density = 2; }, "density"));
     CHECK(refused([](auto& o) { o.beta1 = 1; }, "beta1"));
     CHECK(refused([](auto& o) { o.epsilon = 0; }, "epsilon"));

@@ -34,7 +34,7 @@ static_assert(communicator<comm_t> && communicator<self_communicator>);
 static_assert(!std::copy_constructible<comm_t> && !std::copy_constructible<thread_handle>);
 static_assert(std::is_nothrow_move_constructible_v<thread_handle>);
 
-host_context const ctx;
+host_context const on_host;
 
 TEST_CASE("more operations than slots may be started before the first wait") {
   for (int const in_flight : {1, 3}) {
@@ -45,7 +45,7 @@ TEST_CASE("more operations than slots may be started before the first wait") {
                     all.push_back(std::make_unique<exchanging<comm_t>>(
                         comm, [&](int from, int to) { return 100 * i + 3 * from + to; }));
                   }
-                  for (auto const& x : all) x->handle.wait(ctx);
+                  for (auto const& x : all) x->handle.wait(on_host);
                   CHECK(std::ranges::all_of(all, [](auto const& x) { return x->right(); }));
                 },
                 {.in_flight = in_flight});
@@ -62,7 +62,7 @@ TEST_CASE("a full ring waits no longer than the deadline") {
     auto const begin = [&] {
       for (std::size_t i = 0; i < 3; ++i) {
         auto const both = std::span(data).subspan(2 * i, 2);
-        handles[i] = comm.all_gather(ctx, both.first(1), both, counts);
+        handles[i] = comm.all_gather(on_host, both.first(1), both, counts);
       }
     };
     CHECK(names_peer(1, begin, {"rank 1 did not start all_gather of 2 bytes (operation 0)"}));
@@ -78,7 +78,7 @@ TEST_CASE("a rank that has started and computes delays nobody") {
     run_threads(4, [&](comm_t& comm) {
       exchanging<comm_t> all(comm, [&](int, int) { return n; });
       if (comm.rank() == 3) served.wait();
-      all.handle.wait(ctx);
+      all.handle.wait(on_host);
       if (comm.rank() != 3) served.count_down();
       CHECK(all.right());
     });
@@ -91,14 +91,14 @@ TEST_CASE("operations do not allocate") {
     std::vector<std::byte> send(2000), recv(2000);
     std::array<std::int64_t, 2> const counts{1000, 1000};
     auto const meet = [&] {
-      comm.all_gather(ctx, {}, {}, std::array<std::int64_t, 2>{}).wait(ctx);
+      comm.all_gather(on_host, {}, {}, std::array<std::int64_t, 2>{}).wait(on_host);
     };
     meet();
     if (comm.rank() == 0) before = allocation_count;
     meet();
     for (int i = 0; i < 100; ++i) {
-      comm.exchange(ctx, send, counts, recv, counts).wait(ctx);
-      comm.all_gather(ctx, std::span(recv).first(1000), send, counts).wait(ctx);
+      comm.exchange(on_host, send, counts, recv, counts).wait(on_host);
+      comm.all_gather(on_host, std::span(recv).first(1000), send, counts).wait(on_host);
     }
     meet();
     if (comm.rank() == 0) CHECK(allocation_count == before);
@@ -161,7 +161,8 @@ TEST_CASE("a disagreement is preferred to the rank that is missing too") {
     comm.rank() == 2 ? std::this_thread::sleep_for(1500ms) : both.arrive_and_wait();
     std::vector<std::int64_t> const counts{comm.rank() == 1 ? 1 : 2, 0, 0};
     auto const call = [&] {
-      comm.all_gather(ctx, kept(comm.rank() == 0 ? 2 : 0), kept(counts[0]), counts).wait(ctx);
+      comm.all_gather(on_host, kept(comm.rank() == 0 ? 2 : 0), kept(counts[0]), counts)
+          .wait(on_host);
     };
     CHECK(raises<peer_error>(
         call, {"rank 1 started all_gather of 1 bytes", "rank 0 all_gather of 2 bytes"}));
@@ -173,12 +174,12 @@ TEST_CASE("polling tells of failures, but does not look at the deadline") {
   auto const body = [](comm_t& comm) {
     std::vector<std::int64_t> const nothing(2);
     if (comm.rank() == 1) return std::this_thread::sleep_for(100ms);
-    auto handle = comm.all_gather(ctx, {}, {}, nothing);
+    auto handle = comm.all_gather(on_host, {}, {}, nothing);
     auto const poll = [&] {
-      while (!handle.ready(ctx)) std::this_thread::yield();
+      while (!handle.ready(on_host)) std::this_thread::yield();
     };
     CHECK(names_peer(1, poll, {"rank 1 left without starting"}));
-    handle.wait(ctx);  // it is over
+    handle.wait(on_host);  // it is over
   };
   CHECK_THROWS_AS(run_threads(2, body, {.deadline = 1ms}), peer_error);
 }
@@ -188,11 +189,11 @@ TEST_CASE("an operation that everybody started survives a later failure") {
     exchanging<comm_t> all(comm, [](int, int) { return 100000; });
     meet(comm);
     if (comm.rank() == 1) {
-      all.handle.wait(ctx);
+      all.handle.wait(on_host);
       throw std::runtime_error("late");
     }
     std::this_thread::sleep_for(20ms);
-    all.handle.wait(ctx);
+    all.handle.wait(on_host);
     CHECK(all.right());
   };
   CHECK_THROWS_WITH_AS(run_threads(3, body), "late", std::runtime_error);
@@ -203,13 +204,13 @@ TEST_CASE("an exception takes the buffers of unfinished operations back safely")
     auto const body = [&](comm_t& comm) {
       std::vector<std::int64_t> const counts(3, 300000);
       std::vector<std::byte> send(900000), recv(send.size());
-      auto handle = comm.exchange(ctx, send, counts, recv, counts);
+      auto handle = comm.exchange(on_host, send, counts, recv, counts);
       if (comm.rank() == 1) {
         std::this_thread::sleep_for(std::chrono::microseconds(round * 20));
         throw std::runtime_error("unwound");
       }
       auto const others = [&] {
-        handle.wait(ctx);
+        handle.wait(on_host);
         meet(comm);
       };
       CHECK(names_peer(1, others,
@@ -229,7 +230,7 @@ TEST_CASE("with several groups, the exception that ended them all is thrown") {
       meet(comm);
       exchanging<comm_t> all(comm, [](int, int) { return 10; });
       if (world.rank() == 1) throw std::runtime_error("the cause");
-      all.handle.wait(ctx);
+      all.handle.wait(on_host);
       meet(comm);
     };
     thread_group world(3);
@@ -246,7 +247,7 @@ TEST_CASE("an abandoned operation fails even if the exception is caught") {
     }
     try {
       std::array<std::int64_t, 2> const nothing{};
-      auto const handle = comm.all_gather(ctx, {}, {}, nothing);
+      auto const handle = comm.all_gather(on_host, {}, {}, nothing);
       throw 1;
     } catch (int) {
     }

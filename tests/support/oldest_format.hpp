@@ -17,7 +17,7 @@ namespace scape::testing {
 //! Returns `saved` in format 6, or in format 7 for several buckets or a bfloat16 residual. Any
 //! other state than one of format 22 without flags is returned as it is.
 inline std::string in_oldest_format(std::string const& saved) {
-  constexpr std::size_t word = 8, version_at = 8, ranks_at = 20, buckets_at = 52, flags_at = 60;
+  constexpr std::size_t word = 8, version_at = 8, ranks_at = 20, buckets_at = 52, flags_byte = 60;
   auto const begin = saved.find("scapeopt");  // A hierarchy's part header comes before it.
   auto record = saved.substr(begin);
   auto const number = [&](std::size_t byte) {
@@ -25,10 +25,10 @@ inline std::string in_oldest_format(std::string const& saved) {
     std::memcpy(&value, &record.at(byte), word);
     return static_cast<std::size_t>(value);
   };
-  if (record[version_at] != 22 || number(flags_at) != 0) return saved;
+  if (record[version_at] != 22 || number(flags_byte) != 0) return saved;
 
   auto const behind_text = [&](std::size_t byte) { return byte + word + number(byte); };
-  auto next = behind_text(flags_at + word);  // the rule's name
+  auto next = behind_text(flags_byte + word);  // the rule's name
   auto tensors = number(next);
   for (next += word; tensors > 0; --tensors) next = behind_text(next) + word;
   auto const last_boundary = next + number(buckets_at) * number(ranks_at) * word;
@@ -38,7 +38,7 @@ inline std::string in_oldest_format(std::string const& saved) {
 
   record[version_at] = is_7 ? 7 : 6;
   auto const dropped = is_7 ? word : 2 * word;
-  record.erase(flags_at + word - dropped, dropped);
+  record.erase(flags_byte + word - dropped, dropped);
   for (auto const end : {header_hash - dropped, record.size() - word}) {
     scape::detail::xxh64 hash;
     hash.add(std::as_bytes(std::span(record).first(end)));

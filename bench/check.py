@@ -34,7 +34,7 @@ LINKS = (  # rate, round trip, loss
 OPTIONS = {  # in the order of the check's columns
     "plain": "",
     "overlap": "overlap_backward=True",
-    "delay": "overlap_backward=True,delay=1",
+    "delay": "delay=1",
 }
 IMPORTS = "torch", "torch._dynamo", "torch.distributed.optim", "scape"
 TOLERANCE = 0.25

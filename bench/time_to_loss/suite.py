@@ -12,7 +12,7 @@ TARGETS = [4.0, 3.8, 3.7]
 
 SEED = "seed=5"  # No setting was chosen on this seed.
 DDP = f"method=dense lr=6e-3 steps=800 {SEED}"
-# The README's call has `overlap_backward=True`, which gives this small model one bucket.
+# scape runs with `overlap_backward=True`, which gives this small model one bucket.
 SCAPE = f"buckets=1 {SEED}"
 AS_IN_README = f"{SCAPE} {RECOMMENDED} lr=6e-3 steps=800"
 # Each schedule is so long that it ends a little below the last target on seed 1.

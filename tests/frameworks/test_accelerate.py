@@ -103,8 +103,7 @@ def clipping(folder):
     with raises("clipping by value"):
         accelerator.clip_grad_value_(model.parameters(), 1)
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1)
-    audit = pytest.warns(UserWarning, match="seems to have been clipped")
-    with audit, pytest.warns(UserWarning, match="^scape: gradients were changed"):
+    with raises("clip_grad_norm_ has clipped this rank's own"):
         optimizer.step()
 
 

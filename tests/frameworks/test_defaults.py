@@ -37,8 +37,9 @@ def defaults(folder, framework):
         [
             ({}, [8, 64, delay, False]),
             ({"density": 0.05}, [8, 64, delay, False]),
-            ({"recipe": "recommended"}, [8, 64, 1, True]),
-            ({"recipe": "slow_links", "delay": 0}, [16, 64, 0, True]),
+            ({"recipe": "recommended"}, [8, 64, 1, False]),
+            ({"overlap_backward": True}, [8, 64, delay, True]),
+            ({"recipe": "slow_links", "delay": 0}, [16, 64, 0, False]),
             ({"recipe": None}, [8, 64, 0, False]),
             ({"delay": 1}, [8, 64, 1, False]),
             ({"damping": 0}, [0, 3, 0, False]),
@@ -50,7 +51,7 @@ def defaults(folder, framework):
             assert settings_under(framework, folder / str(i), options) == expected, options
         assert not said
     undamped = {"recipe": "recommended", "damping": 0}
-    assert settings_under(framework, folder / "undamped", undamped) == [0, 3, 0, True]
+    assert settings_under(framework, folder / "undamped", undamped) == [0, 3, 0, False]
 
 
 @pytest.mark.parametrize("framework", RUNS)

@@ -39,7 +39,8 @@ def resume_and_end(folder, framework, mode):
     assert not torch.equal(whole, plain) and same_on_all_ranks(whole)
     assert torch.equal(script(folder / "again", {**mode, **DELAY}, folder / "whole" / file), whole)
     # A single delayed step has no old gradient, if it is delivered at the load or at the end.
-    assert torch.equal(script(folder / "undelayed", mode, folder / "whole" / file), plain)
+    undelayed = {**mode, "delay": 0}
+    assert torch.equal(script(folder / "undelayed", undelayed, folder / "whole" / file), plain)
     script(folder / "last", {**mode, **DELAY, "delay_start": STEPS - 1})
     assert torch.equal(saved_weights(folder / "last", framework), plain)
 

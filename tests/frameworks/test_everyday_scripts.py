@@ -16,7 +16,7 @@ from torch.distributed.algorithms.join import Join
 from torch.utils.data import DataLoader
 
 DELAYED = {"damping": 8, "delay": 1}
-RECOMMENDED = {**DELAYED, "overlap_backward": True}
+OVERLAPPED = {**DELAYED, "overlap_backward": True}
 OWN_DATA = {"use_distributed_sampler": False}
 on_host = pytest.mark.gloo_only("tests/pytorch covers the norm and unfreezing on GPUs")
 
@@ -26,7 +26,7 @@ def epoch():
 
 
 def allow_skips():
-    warnings.filterwarnings("ignore", "scape: .*(skipped a step|which was cleared)")
+    warnings.filterwarnings("ignore", "scape: .*skipped a step")
     warnings.filterwarnings("ignore", "scape: no parameter has a gradient")
 
 
@@ -47,7 +47,7 @@ def accelerate_skips(_, options, to_none):
 
 
 @on_host
-@pytest.mark.parametrize("options, to_none", [(RECOMMENDED, True), (DELAYED, False)])
+@pytest.mark.parametrize("options, to_none", [(DELAYED, True), (DELAYED, False)])
 def test_accelerate_loses_one_step_per_spike(launch, options, to_none):
     launch(accelerate_skips, options, to_none)
 
@@ -68,7 +68,7 @@ def clips_by_earlier_norms(_, options):
 
 
 @on_host
-@pytest.mark.parametrize("options", [RECOMMENDED, DELAYED], ids=str)
+@pytest.mark.parametrize("options", [OVERLAPPED, DELAYED], ids=str)
 def test_accelerate_has_a_norm_from_the_first_step(launch, options):
     launch(clips_by_earlier_norms, options)
 
@@ -76,7 +76,7 @@ def test_accelerate_has_a_norm_from_the_first_step(launch, options):
 def divided_batches(_):
     def run(accumulation, block, steps_inside=False):
         accelerator, model, optimizer = prepared(
-            RECOMMENDED, gradient_accumulation_steps=accumulation
+            OVERLAPPED, gradient_accumulation_steps=accumulation
         )
         for step in range(3):
             for i in optimizer.optimizer.micro_batches(8, [1, 3]):
@@ -100,7 +100,7 @@ def test_accelerate_leaves_accumulation_to_micro_batches(launch):
 
 
 def joins(_):
-    accelerator, model, optimizer = prepared(RECOMMENDED)
+    accelerator, model, optimizer = prepared(OVERLAPPED)
     model.teacher = torch.nn.Parameter(torch.zeros_like(model[0].bias), requires_grad=False)
 
     def epoch():
@@ -153,10 +153,9 @@ class Skipping(Regression):
 
 def lightning_skips(folder, automatic):
     allow_skips()
-    for options in RECOMMENDED, DELAYED:
-        options, module = {**options, "max_grad_norm": 1.0}, Skipping(automatic)
-        fit(folder, options, module, epoch(), max_epochs=3, gradient_clip_val=None, **OWN_DATA)
-        assert module.skipped == [7, 17]
+    options, module = {**DELAYED, "max_grad_norm": 1.0}, Skipping(automatic)
+    fit(folder, options, module, epoch(), max_epochs=3, gradient_clip_val=None, **OWN_DATA)
+    assert module.skipped == [7, 17]
 
 
 @on_host
@@ -189,13 +188,13 @@ def backbone_finetuning(folder):
     start, dense = w.flat(WithBackbone().parameters()), run(w.DENSE, "dense")
     overlapped = run({**w.DENSE, "overlap_backward": True}, "overlapped")
     assert (dense - overlapped).abs().max() < 1e-6
-    weights = run(RECOMMENDED, "first")
+    weights = run(OVERLAPPED, "first")
     backbone = slice(0, 64 * 65)
     moved, expected = (weights - start)[backbone], (dense - start)[backbone]
     assert torch.cosine_similarity(moved, expected, 0) > 0.5
     dist.barrier()
     for last in 0, 1:
-        resumed = run(RECOMMENDED, f"from {last}", folder / "first" / f"epoch={last}.ckpt")
+        resumed = run(OVERLAPPED, f"from {last}", folder / "first" / f"epoch={last}.ckpt")
         assert torch.equal(resumed, weights), last
     return weights.tolist()
 

@@ -148,8 +148,7 @@ def refusals(folder):
         fit(folder, {}, Regression(), gradient_clip_algorithm="value")
     with pytest.raises(ValueError, match="^scape: .*max_steps"):
         fit(folder, {"damping": 0}, Regression(), iter(Batches()))
-    audit = pytest.warns(UserWarning, match="seems to have been clipped")
-    with audit, pytest.warns(UserWarning, match="^scape: gradients were changed"):
+    with pytest.raises(RuntimeError, match="^scape: clip_grad_norm_ has clipped this rank's own"):
         fit(folder, {}, ClipsItself())
 
 

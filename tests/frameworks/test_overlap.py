@@ -185,6 +185,9 @@ def under_trainer(folder):
     with raises("on_pre_optimizer_step uses the gradient of 'layers.0.weight'"):
         trainer.train()
     trainer.remove_callback(ReadsGradients)
+    with raises(".*cannot be dropped"):
+        trainer.train()
+    trainer = Trainer(trainer.model, args, train_dataset=rows(), scape=DENSE)
     trainer.train()
     fresh = Trainer(Regression(), args, train_dataset=rows(), scape=DENSE)
     fresh.train()
@@ -208,7 +211,7 @@ class Zeroes(lightning.Callback):
 def under_lightning(folder):
     with raises("on_before_optimizer_step .*uses the gradient of 'model.layers.0.weight'"):
         fit(folder, DENSE, LogsNorms())
-    with raises("on_after_backward uses the gradient of 'model.layers.0.bias'"):
+    with raises("setting grad to None came between"):
         fit(folder, DENSE, Module(), callbacks=Zeroes(), enable_checkpointing=False)
 
     module = Module()

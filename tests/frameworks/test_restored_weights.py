@@ -45,8 +45,7 @@ def under_lightning(folder):
         fit(folder, DELAY, module, callbacks=[*callbacks], max_epochs=3, enable_checkpointing=False)
         return module
 
-    with pytest.warns(match="weights were replaced"):
-        assert same(run(Module(), stop := Stops(0, "at once")), stop.best)
+    assert same(run(Module(), stop := Stops(0, "at once")), stop.best)
     assert same(run(Module(), stop := Stops(1, "at the end")), stop.best)
     average = EMAWeightAveraging(decay=0.9)
     assert same(run(Module(), average, Stops()), average._average_model)
@@ -80,8 +79,7 @@ def under_accelerate(_):
         optimizer.step()
         optimizer.zero_grad()
     model.load_state_dict(Regression().state_dict())
-    with pytest.warns(match="weights were replaced"):
-        optimizer.deliver()
+    optimizer.deliver()
     assert same(model, Regression())
 
 

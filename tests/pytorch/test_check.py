@@ -117,7 +117,7 @@ def test_it_reports_and_predicts(launch, monkeypatch, device_type, hosts):
         assert (words in report) == (device_type == "cuda" and hosts == "aa")
     # A rank that shares its node also keeps the sums of all gradients, 14 GB like the weights.
     model = float(re.search(r"\n  no +(\S+) .* scape\n", report)[1]) - 9000
-    assert model == pytest.approx(14 + 14 / 16 + 14 * (hosts == "aabb"), abs=0.01)
+    assert model == pytest.approx(14 + 14 + 14 * (hosts == "aabb"), abs=0.01)
 
 
 @pytest.mark.gpu_only
@@ -215,7 +215,7 @@ def compare_memory(ranks_per_node):
         like = {"dtype": job.dtype, "device": job.device, "requires_grad": True}
         weights = [torch.zeros(length // columns, columns, **like) for length in lengths]
         options = eval(f"dict({residual.arguments()})") | {"ranks_per_node": ranks_per_node}
-        parts = scape.SparseAdamW(weights, overlap_backward=True, delay=1, **options).memory()
+        parts = scape.SparseAdamW(weights, delay=1, **options).memory()
         used = sum(parts.values()) - residual.is_offloaded * parts["residual"]
         assert memory.optimizer_bytes(job, parameters, prediction.RECIPE, residual) == used
     assert memory.optimizer_bytes(job, 10**10, prediction.RECIPE, residual) < float("inf")

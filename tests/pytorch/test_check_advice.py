@@ -63,7 +63,7 @@ def test_a_gpu_pays_for_its_own_shard_and_for_each_micro_batch():
     for ranks_per_node, further_intakes in (1, 3), (8, 0):
         cost = samples.charge(Cost(1, 1, 0, 0, 0), phases, 16, ranks_per_node, on_gpu=True)
         times = prediction.sparse_step(Passes(100, 4), cost, link(1e15, 0), True)
-        assert times == pytest.approx((110, 110 + further_intakes, 110 + further_intakes))
+        assert times == pytest.approx((110, 110 + further_intakes, 110))
 
 
 def test_the_compute_loses_its_share_of_the_transfers_beside_it():
@@ -102,7 +102,7 @@ def verdict(gigabits, trip, free=(99, 99), ranks_per_node=1):
     costs = {RECIPE: Cost(2.5e7, 2.5e7, 0, 0.01, 0), SLOW_LINKS: Cost(8e6, 2e6, 0, 0.01, 0)}
     times = {d: prediction.sparse_step(passes, costs[d], curve, False) for d in costs}
     ddp = prediction.dense_step(passes, 10**9, curve, 0.01)
-    needs = dict(zip(RESIDUALS, [Need(2, 5), Need(2, 3), Need(2, 1, 2)]))
+    needs = dict(zip(RESIDUALS, [Need(3, 5), Need(2, 5), Need(2, 3), Need(2, 1, 2)]))
     budget = Budget(*free, needs, Need(4, 4))
     return [*advice.verdict(passes, costs, times, ddp, ranks_per_node, budget)]
 
@@ -129,11 +129,18 @@ def test_the_verdict_names_the_ranks_of_a_node():
 def test_the_verdict_follows_the_memory():
     def found(*free):
         text = " ".join(verdict(100, 0, free))
-        words = "DDP is as good", "model does not fit", "residual_dtype", "offload"
+        words = (
+            "DDP is as good",
+            "model does not fit",
+            "overlap_backward",
+            "residual_dtype",
+            "offload",
+        )
         return [w for w in words if w in text]
 
-    assert found(8, 0) == ["DDP is as good"] and found(7, 0) == []
-    assert found(5, 0) == ["residual_dtype"] and found(3, 2) == ["residual_dtype", "offload"]
+    assert found(8, 0) == ["DDP is as good"] and found(7, 0) == ["overlap_backward"]
+    assert found(5, 0) == ["overlap_backward", "residual_dtype"]
+    assert found(3, 2) == ["overlap_backward", "residual_dtype", "offload"]
     assert found(2, 2) == found(3, 1) == ["model does not fit"]
 
 
@@ -142,15 +149,16 @@ def test_a_large_model_needs_little_more_memory_in_the_warm_up():
 
 
 def construct():
-    for choice, residual in (RECIPE, RESIDUALS[0]), (SLOW_LINKS, RESIDUALS[2]):
+    for choice, residual in (RECIPE, RESIDUALS[0]), (SLOW_LINKS, RESIDUALS[3]):
         names = {"scape": scape, "model": torch.nn.Linear(64, 64), "lr": 1e-3, "betas": (0.9, 0.99)}
         call = advice._call(choice, 2, residual)
         assert "recipe=" in call and "damping" not in call and "transport" not in call
         assert 'transport="nccl"' in advice._call(choice, 2, residual, on_nccl=True)
         options = eval(call, names)._training.options
         assert Format(*(getattr(options, name) for name in Format._fields)) == choice
-        assert options.overlap_backward and options.delay == 1 and options.ramp_steps > 0
-        assert (getattr(torch, options.residual_dtype), options.offload_residual) == residual
+        assert options.delay == 1 and options.ramp_steps > 0
+        dtype = getattr(torch, options.residual_dtype)
+        assert (dtype, options.offload_residual, options.overlap_backward) == residual
 
 
 @pytest.mark.gloo_only("it tests a text")

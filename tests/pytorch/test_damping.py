@@ -160,7 +160,7 @@ def save(folder):
         assert run.train(3, 6) == weights
         run.optimizer.deliver()
         with one_warning("saved with damping"):
-            Run().load(folder, way)
+            Run(damping=0).load(folder, way)
     load(folder, WAYS, {})
     load(folder, ["own"], OVERLAP)
 

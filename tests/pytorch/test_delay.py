@@ -196,7 +196,7 @@ def flushes():
 
 
 def overflows():
-    """Steps 3 and 4 have one scale, and step 5 the lowered one."""
+    """The scale falls in the step that overflows, as in torch."""
     for mode in MODES:
         model, seen = mlp(), []
         optimizer = ours(model, DELAYED, **mode)
@@ -210,7 +210,7 @@ def overflows():
             seen.append(scaler.get_scale())
             unchanged = torch.equal(before, flat(model))
             assert unchanged == optimizer.report()["skipped"] == (step in (1, 2, 4, 5, 6))
-        assert seen == [64, 32, 32, 32, 16, 16, 8, 8]
+        assert seen == [64, 32, 32, 16, 8, 4, 4, 4]
         assert optimizer.report()["skipped_steps"] == 4 and equal_on_all_ranks(model)
 
 
@@ -279,19 +279,18 @@ def wait_for(path):
 def ahead(folder, per_node):
     """The first node takes a step and the next backward pass while the other stands still."""
     for i, mode in enumerate(MODES):
-        model, scaler = mlp(), scape.GradScaler("cpu")
+        model = mlp()
         optimizer = ours(model, DELAYED, ranks_per_node=per_node, **mode)
         for step in range(7):  # the next audit is in step 8
             if step == 5 and dist.get_rank() >= per_node:
                 wait_for(folder / f"ahead{i}")
             optimizer.max_grad_norm = None  # as under Accelerate
-            scaler.scale(loss(model, step)).backward()
+            loss(model, step).backward()
             optimizer.max_grad_norm = 0.1
             if step == 6:
                 assert optimizer.report()["step"] == 4 and optimizer.gradient_norm() > 0
                 (folder / f"ahead{i}").touch()
-            scaler.step(optimizer)
-            scaler.update()
+            optimizer.step()
             optimizer.zero_grad()
 
 
@@ -395,7 +394,7 @@ def leave_early(folder):
     train(model, optimizer, [5])
     (folder / "leaving").touch()
     if rank == 1:
-        optimizer.deliver()
+        optimizer._replica.deliver()  # It needs rank 0's part of the step.
     backend = dist.get_backend()
     destroy_process_group()
     dist.init_process_group(backend, f"file://{folder}/again", world_size=2, rank=rank)

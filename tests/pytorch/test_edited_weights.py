@@ -2,13 +2,11 @@
 """Scripts that edit weights between steps lose no update, and hear where damping harms them."""
 
 import copy
-import weakref
 from unittest import mock
 
 import machine
 import pytest
 import torch
-import torch.distributed as dist
 from reference import equal_on_all_ranks, flat, gap, mlp, no_warning, one_warning, ours, train
 from scape._model.parameters import local
 from test_delay import OVERLAP
@@ -55,16 +53,13 @@ def lookahead():
 
 def run(model, optimizer, steps, edit, when, tensors=None):
     """Asserts that every step's update arrives."""
-    for step in range(steps + 1):
+    for step in range(steps):
         before = flat(model)
-        train(model, optimizer, [step]) if step < steps else optimizer.deliver()
-        assert gap(model, before) > 0 or step in (0, steps if not delays(optimizer) else 0), step
+        train(model, optimizer, [step])
+        assert gap(model, before) > 0 or step == 0, step
         for p in tensors or model.parameters() if step in when else ():
             edit(local(p.data))
-
-
-def delays(optimizer):
-    return optimizer._replica.delay is not None
+    optimizer.deliver()
 
 
 def periodic_edits():
@@ -82,14 +77,6 @@ def harmless_edits():
             run(model := mlp(), ours(model, DAMPED), 15, edit, when)
 
 
-def an_edit_on_one_rank():
-    for options in {}, {"wire": "float32"}:
-        model, when = mlp(), [3, 6] if dist.get_rank() == 0 else []
-        matrices = [model[0].weight, model[2].weight]
-        run(model, ours(model, DAMPED, **options), 7, torch.Tensor.normal_, when, matrices)
-        assert equal_on_all_ranks([model[0].bias, model[2].bias])
-
-
 def a_restore_among_edits():
     model, edit = mlp(), lookahead()
     run(model, optimizer := ours(model, DAMPED), 7, edit, [1, 3, 5])
@@ -105,22 +92,10 @@ def reinitialize(module):
         module.reset_parameters()
 
 
-def pruning_before_deliver():
-    model = mlp()
-    with one_warning("partly edited"):
-        run(model, ours(model, DAMPED), 4, mask, [3], [model[0].weight, model[2].weight])
-
-
 @same_on_gpus
 @pytest.mark.parametrize(
     "case",
-    [
-        periodic_edits,
-        harmless_edits,
-        an_edit_on_one_rank,
-        a_restore_among_edits,
-        pruning_before_deliver,
-    ],
+    [periodic_edits, harmless_edits, a_restore_among_edits],
 )
 def test_only_a_replacement_drops_a_step(ranks, case):
     ranks(2, case)
@@ -168,65 +143,13 @@ def masked_by_a_hook(options, model=None):
     with one_warning("'0.weight'", SWITCH):
         train(model, optimizer, 6)
         for end in optimizer.deliver, optimizer.flush:
-            before = flat(weight)
+            masked, other = flat(weight), flat(model[2])
             end()
-            assert gap(weight, before) > 0 and not flat(weight)[::2].any()
+            assert gap(weight, masked) == 0 < gap(model[2], other) and not masked[::2].any()
 
 
 def test_a_mask_in_a_hook(ranks):
     ranks(2, masked_by_a_hook, OVERLAP)
-
-
-def kinds_of_hooks():
-    def calls_of(action, removes=False):
-        model, calls = mlp(), []
-        optimizer = ours(model, DAMPED)
-        hook = torch.no_grad()(lambda *_: calls.append(action(model[2].bias)))
-        handle = optimizer.register_step_post_hook(hook)
-        train(model, optimizer, 2)
-        if removes:
-            handle.remove()
-        optimizer.deliver(), optimizer.deliver()
-        alive = weakref.ref(optimizer)
-        del optimizer
-        assert alive() is None
-        return len(calls)
-
-    def multiply(p):
-        p.data[:4] *= 0
-
-    writers = [mask, multiply, lambda p: p.data.clamp_(max=9), lambda p: nn.init.zeros_(p.data)]
-    writers += [lambda p: setattr(p, "data", p.relu()), lambda p: torch.abs(p, out=p.data)]
-    writers += [lambda p: torch._foreach_mul_([p.data], 0.5)]
-    assert [*map(calls_of, writers)] == [3] * len(writers)
-    readers = [lambda p: p.grad.zero_(), lambda p: p.clone().lerp_(p, 0.1)]
-    assert [*map(calls_of, readers), calls_of(mask, removes=True)] == [2] * 3
-
-
-@same_on_gpus
-def test_only_hooks_that_write_weights_run_again(ranks):
-    ranks(2, kinds_of_hooks)
-
-
-def hooks_that_are_no_constraints():
-    def run_with(edit, end="deliver"):
-        model = mlp()
-        optimizer = ours(model, DAMPED, **UNDAMPED)
-        optimizer.register_step_post_hook(lambda *_: edit(model[0].weight.data))
-        train(model, optimizer, 4)
-        getattr(optimizer, end)()
-
-    for edit, end in (lambda w: w.mul_(0.9999), "deliver"), (lookahead(), "flush"):
-        with one_warning("'0.weight' once more", "shrinks or averages"):
-            run_with(edit, end)
-    for edit in mask, clamp, normalize, lambda w: w.copy_(w * (w.abs() > 0.05)):
-        with no_warning():
-            run_with(edit)
-
-
-@same_on_gpus
-def test_a_repeated_hook_warns_unless_it_is_a_constraint(ranks):
-    ranks(2, hooks_that_are_no_constraints)
 
 
 def sharded():

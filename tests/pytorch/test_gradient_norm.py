@@ -2,7 +2,6 @@
 """The reported norm shows a spike, and a script that skips steps by it goes on."""
 
 import math
-import warnings
 from contextlib import nullcontext
 
 import machine
@@ -102,7 +101,7 @@ CLEARS = [
 
 
 def skipping_by_the_norm():
-    for options in {}, OVERLAP, {"delay": 0}, {"max_grad_norm": math.inf}:
+    for options in {}, {"delay": 0}, {"max_grad_norm": math.inf}:
         for clear in CLEARS:
             skips(options, clear)
 
@@ -124,18 +123,16 @@ def reading_without_skipping():
                 second = optimizer.gradient_norm()
                 optimizer.zero_grad(to_none)
                 assert optimizer.gradient_norm() == second > 0
-        (1000 * loss(model, 3)).backward()
-        optimizer.zero_grad()
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "scape: .*which was cleared")
-            train(model, optimizer, 2)
+        if not options:
+            (1000 * loss(model, 3)).backward()
+            optimizer.zero_grad()
+        train(model, optimizer, 2)
         assert 0 < optimizer.gradient_norm() < 1
         optimizer.deliver()
 
 
 def logging_while_skipping():
     """The script skips by its loss, and logs the norm before or after it decides."""
-    warnings.filterwarnings("ignore", "scape: .*(which was cleared|zero_grad)")
     for options in {}, {"delay": 0}:
         for reads_first in False, True:
             optimizer, norms = ours(model := mlp(), DAMPED, **options), []
@@ -204,7 +201,7 @@ def test_scripts_that_read_the_norm(ranks, case):
 
 
 def test_a_script_that_skips_goes_on(ranks):
-    ranks(2, skips, OVERLAP, CLEARS[0], None, [1])
+    ranks(2, skips, {}, CLEARS[0], None, [1])
 
 
 def test_clipping_by_value_names_the_way_out(ranks):
@@ -213,7 +210,7 @@ def test_clipping_by_value_names_the_way_out(ranks):
 
 def sharded_spike():
     mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
-    for options in {"delay": 0}, OVERLAP:
+    for options in {"delay": 0}, {}:
         fsdp.fully_shard(model := mlp(), mesh=mesh["within"])
         spike({**options, "process_group": mesh["between"].get_group()}, model)
         fsdp.fully_shard(model := mlp(), mesh=mesh["within"])

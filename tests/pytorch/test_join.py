@@ -23,7 +23,7 @@ from torch import nn
 from torch.distributed.algorithms.join import Join
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
-RECIPE = {"damping": 8, "delay": 1, "overlap_backward": True}
+RECIPE = {"damping": 8, "delay": 1}
 CLIP = 0.05
 # Each epoch's batches per rank. In the end, every rank has missed steps.
 EPOCHS = [(4, 2), (3, 0), (2, 3)]

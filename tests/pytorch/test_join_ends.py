@@ -14,10 +14,8 @@ from torch.distributed import fsdp
 from torch.distributed.algorithms.join import Join
 from torch.distributed.device_mesh import init_device_mesh
 
-RECIPE = {"damping": 8, "delay": 1, "overlap_backward": True}
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:scape. (ranks have different|set .damping|this is one rank's part)"
-)
+RECIPE = {"damping": 8, "delay": 1}
+pytestmark = pytest.mark.filterwarnings("ignore:scape. (set .damping|this is one rank's part)")
 
 
 def sharded(model):
@@ -52,7 +50,12 @@ def throws(options, passes, is_sharded=False):
 
 @pytest.mark.parametrize(
     ("options", "passes"),
-    [(RECIPE, 1), (RECIPE, 2), (DENSE, 1), ({**DENSE, "overlap_backward": True}, 2)],
+    [
+        (RECIPE, 2),
+        ({**RECIPE, "overlap_backward": True}, 1),
+        (DENSE, 1),
+        ({**DENSE, "overlap_backward": True}, 2),
+    ],
     ids=str,
 )
 def test_every_epoch_may_end_with_the_first_rank(ranks, options, passes):
@@ -76,14 +79,13 @@ def runs_out_within_a_step():
     assert optimizer.report()["step"] == 1 and equal_on_all_ranks(model)
 
 
-@pytest.mark.filterwarnings("ignore:scape. .*zero_grad")
 def test_a_rank_may_run_out_between_two_passes(ranks):
     ranks(2, runs_out_within_a_step)
 
 
 def ends_within_a_step(saves):
     model = mlp()
-    optimizer = ours(model, RECIPE)
+    optimizer = ours(model, RECIPE, overlap_backward=not saves)
     for _ in range(2):
         with Join([optimizer]):
             for i in range(2 + 3 * dist.get_rank()):
@@ -100,7 +102,6 @@ def ends_within_a_step(saves):
     assert equal_on_all_ranks(model)
 
 
-@pytest.mark.filterwarnings("ignore:scape. .*zero_grad")
 @pytest.mark.parametrize("saves", [True, False])
 def test_the_last_rank_may_end_between_two_passes(ranks, saves):
     ranks(2, ends_within_a_step, saves)

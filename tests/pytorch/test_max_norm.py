@@ -59,14 +59,13 @@ def other_differences():
     model = Recommender()
     optimizer = scape.SparseAdamW(model.parameters(), **DAMPED)
     model.score.weight.data += batch(0)[:8, :16]
-    with pytest.raises(RuntimeError, match="weights of this rank"):
+    with pytest.raises(RuntimeError, match="the ranks have different"):
         train(model, optimizer, 1, Recommender.loss)
 
 
 @pytest.mark.gloo_only("the tables are broadcast like the initial weights")
 def test_without_the_model(ranks):
-    for texts in ranks(2, trains, {"model": None}, 6):
-        assert "model=" in texts[0] and not any("replaced" in text for text in texts)
+    assert ranks(2, trains, {"model": None}, 6) == [[], []]
     ranks(2, other_differences)
 
 

@@ -3,7 +3,6 @@
 
 import itertools
 import random
-import warnings
 from types import SimpleNamespace
 
 import machine
@@ -121,7 +120,6 @@ def test_any_division_gives_the_weights_of_the_whole_batch(ranks, count, options
 
 
 def discarded_batches(options):
-    warnings.filterwarnings("ignore", "scape: .*zero_grad")
     model, twin = mlp(), mlp()
     # With this eps, the update is proportional to the gradient's scale.
     optimizer, adamw = ours(model, eps=1.0, **options), theirs(twin, eps=1.0)
@@ -193,26 +191,24 @@ def discarded_batches(options):
     assert division_of(optimizer) == [6, 2]
 
 
-@pytest.mark.parametrize("options", [{"overlap_backward": True, "delay": 1}, {}], ids=str)
+@pytest.mark.parametrize("options", [{"delay": 1}, {}], ids=str)
 def test_a_discarded_batch_does_not_scale_an_ordinary_step(ranks, options):
     ranks(2, discarded_batches, options)
 
 
 def partial_passes(options):
-    warnings.filterwarnings("ignore", "scape: .*zero_grad")
-    model = mlp()
-    follower = ours(model, params=[model[0].weight], **options)
-    own = {"params": model[2].parameters(), "rank_local": "2.bias", "also_steps": [follower]}
-    optimizer = ours(model, **own, **options)
-    optimizer.average_gradients(torch.optim.SGD([model[0].bias], 0.5))
-    for parameter in model.parameters():
+    for index in range(4):
+        model = mlp()
+        follower = ours(model, params=[model[0].weight], **options)
+        own = {"params": model[2].parameters(), "rank_local": "2.bias", "also_steps": [follower]}
+        optimizer = ours(model, **own, **options)
+        optimizer.average_gradients(torch.optim.SGD([model[0].bias], 0.5))
         with optimizer.no_sync():
             for i in optimizer.micro_batches(4, [3, 1]):
                 loss(model, 0, i).backward()
-            parameter.sum().backward()
+            [*model.parameters()][index].sum().backward()
         with pytest.raises(RuntimeError, match="came after the loop"):
             optimizer.step()
-        optimizer.zero_grad()
 
 
 @pytest.mark.parametrize("options", [{"overlap_backward": True}, {}], ids=str)
@@ -412,7 +408,7 @@ def adds_nothing(transport):
                     model(x * dist.get_rank()).sum().backward()
                 optimizer.step()
             set_sync_debug_mode("default")
-            optimizer.deliver()
+            optimizer._replica.deliver()
         return len(log)
 
     collectives(17, lambda: optimizer.micro_batches(2))  # The next audit is in step 32.
@@ -445,7 +441,7 @@ def refusals():
         loss(model, 0).backward()
     with pytest.raises(RuntimeError, match="already has gradients"):
         optimizer.micro_batches(4)
-    optimizer.zero_grad()
+    optimizer.step()
     step_with(optimizer, model, 0, 4)
     with one_warning("before the end of the loop"):
         for i in optimizer.micro_batches(4):

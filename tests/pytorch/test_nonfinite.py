@@ -152,8 +152,7 @@ def test_a_watched_step_sends_no_damaged_weight(ranks, mode):
 def harmless_or_finite():
     member = started({}, watched=True)
     member.model.spare.data[3] += dist.get_rank() == 0
-    with pytest.warns(UserWarning, match="ranks have different 'spare'"):
-        assert until_change(member, 1)
+    assert until_change(member, 1)
     member.regroup(ALL)
     assert equal_on_all_ranks(member.model) and member.model.spare[3] < 1.5
     assert until_change(member, 1) is None

@@ -202,6 +202,7 @@ def with_a_loss_scale(**options):
                 scaler.unscale_(optimizer)
             scaler.step(optimizer)
             scaler.update()
+            optimizer.zero_grad()
             assert scaler.get_scale() == (1024 if step < 2 else 512)
         assert gap(model, twin) < 1e-6
 
@@ -302,10 +303,9 @@ def with_fsdp2():
     sparse, dense = ours(model, max_grad_norm=CLIP, process_group=group, **OVERLAP), theirs(twin)
     scaler = scape.GradScaler(machine.device().type)
     for step in range(4):
-        accumulate(model, sparse.no_sync, step, loss, scaler.scale)
-        assert are_freed(model.parameters())
-        scaler.step(sparse)
-        scaler.update()
+        accumulate(model, sparse.no_sync, step, loss, scaler.scale if step % 2 else lambda x: x)
+        assert are_freed(model.parameters()) != step % 2
+        (scaler.step(sparse), scaler.update()) if step % 2 else sparse.step()
         accumulate(twin, nullcontext, step, loss)
         average(twin.parameters())
         nn.utils.clip_grad_norm_(twin.parameters(), CLIP)

@@ -52,7 +52,7 @@ def between_backward_and_step():
             (optimizer.adamw_state_dict, "between a backward pass and step"),
             (optimizer.consolidate_state_dict, "between a backward pass and step"),
             (lambda: optimizer.load_state_dict(saved), "between a backward pass and step"),
-            (lambda: nn.utils.clip_grad_norm_(model.parameters(), 1), "sees none"),
+            (lambda: nn.utils.clip_grad_norm_(model.parameters(), 1), "clip_grad_norm_ uses grad"),
         ]
         for call, message in refused:
             with pytest.raises(RuntimeError, match=message):
@@ -60,7 +60,7 @@ def between_backward_and_step():
         del optimizer.state[model[0].bias]
         with pytest.raises(RuntimeError, match=r"removing the entry of '0\.bias'"):
             optimizer.step()
-        model[0].bias.grad = torch.ones_like(model[0].bias)
+        torch.Tensor.grad.__set__(model[0].bias, torch.ones_like(model[0].bias))  # as in C++
         with pytest.raises(RuntimeError, match=r"'0\.bias' got a gradient after its own was sent"):
             optimizer.step()
         scape._step.gradient_queue.free_gradient(model[0].bias)
@@ -90,9 +90,10 @@ def with_an_unknown_scale():
         scaler.step(optimizer)
     optimizer, scaler = ours(model, **OVERLAP), scape.GradScaler(machine.device().type)
     with optimizer.no_sync():
-        scaler.scale([loss(model, 0)])[0].backward()
-    with pytest.raises(RuntimeError, match="all backward passes of a step or none"):
-        loss(model, 1).backward()
+        loss(model, 0).backward()
+    scaler.scale([loss(model, 1)])[0].backward()
+    with pytest.raises(RuntimeError, match="only on what its scale"):
+        scaler.step(optimizer)
 
 
 def replaced():

@@ -17,7 +17,6 @@ from reference import (
     flat,
     gap,
     no_warning,
-    one_warning,
     ours,
     theirs,
     train,
@@ -122,7 +121,8 @@ def anew_with_the_same_model():
     model[3][0].weight.register_post_accumulate_grad_hook(lambda _: None)
     optimizer = ours(model, **OVERLAP)
     fail(model)
-    optimizer.zero_grad()  # as a handler would
+    with pytest.raises(RuntimeError, match="cannot be dropped"):
+        optimizer.zero_grad()  # as a handler would
     with pytest.raises(RuntimeError, match="has taken the gradients of this Subclass"):
         type("Subclass", (torch.optim.AdamW,), {})(model.parameters()).step()
     optimizer = ours(model, **OVERLAP)
@@ -167,57 +167,31 @@ def set_to_zeros(p):
     p.grad = torch.zeros_like(p)
 
 
-def after_throwing_gradients_away():
-    def script(clear, model, optimizer, step):
+def using_what_is_gone():
+    """Each use raises, and leaves the step as it was."""
+
+    def script(use, text, accumulates, model, optimizer, step):
         for i in range(2):
-            with optimizer.no_sync():
+            with optimizer.no_sync() if accumulates else nullcontext():
                 plain_loss(model, i).backward()
-            clear(model)
-            plain_loss(model[:3], i + 5).backward()
+            if isinstance(optimizer, scape.SparseAdamW):
+                with pytest.raises(RuntimeError, match=f"scape: {text}.*overlap_backward off"):
+                    use(model, optimizer)
             step()
             optimizer.zero_grad()
 
-    for clear in [
-        lambda m: m.zero_grad(),
-        lambda m: m[3].zero_grad(set_to_none=False),
-        lambda m: theirs(m).zero_grad(),
-        lambda m: set_to_none(m[0][0].bias),
-        lambda m: set_to_zeros(m[2][0].bias),
+    for use, text in [
+        (lambda m, o: o.zero_grad(), "SparseAdamW.zero_grad"),
+        (lambda m, o: m.zero_grad(), "Sequential.zero_grad"),
+        (lambda m, o: m[1][0].zero_grad(set_to_none=False), "Linear.zero_grad"),
+        (lambda m, o: theirs(m).zero_grad(), "zero_grad uses grad"),
+        (lambda m, o: set_to_none(m[0][0].bias), "setting grad to None"),
+        (lambda m, o: delattr(m[3][0].weight, "grad"), "setting grad to None"),
+        (lambda m, o: set_to_zeros(m[2][0].bias), "the script uses grad"),
+        (lambda m, o: m[0][0].bias.grad is None, "the script uses grad"),
     ]:
-        like_adamw(partial(script, clear))
-    for clear, cause in [
-        (lambda m: m[1][0].zero_grad(set_to_none=False), r"Linear\.zero_grad"),
-        (lambda m: delattr(m[3][0].weight, "grad"), "setting grad to None"),
-    ]:
-        model = deep()
-        optimizer, before = ours(model, **OVERLAP), flat(model)
-        plain_loss(model, 1).backward()
-        clear(model)
-        with pytest.raises(RuntimeError, match=f"scape: {cause}.*cannot be dropped"):
-            optimizer.step()
-        assert torch.equal(flat(model), before)
-        train(model, optimizer, 1)
-
-
-def looking_at_what_is_gone():
-    def adding_by_hand(model, optimizer, step):
-        with optimizer.no_sync():
-            plain_loss(model, 0).backward()
-        p = model[0][0].bias
-        p.grad = torch.ones_like(p) if p.grad is None else p.grad + 1
-        plain_loss(model, 1).backward()
-        step()
-
-    with one_warning("grad is None here", "part of the next step"):
-        like_adamw(adding_by_hand)
-    model = deep()
-    optimizer = ours(model, **OVERLAP)
-    model[0][0].bias.register_hook(lambda _: model[3][0].bias.grad)
-    with one_warning("grad is None here"):
-        plain_loss(model, 0).backward()
-    with one_warning("grad is None here"):
-        assert model[0][0].bias.grad is None
-    optimizer.step()
+        for accumulates in False, True:
+            like_adamw(partial(script, use, text, accumulates))
 
 
 def clearing_what_has_no_gradient_yet():
@@ -373,14 +347,13 @@ def test_passes_that_end_early(ranks):
 
 def what_scripts_do_to_gradients():
     with no_warning():
-        after_throwing_gradients_away()
+        using_what_is_gone()
         clearing_what_has_no_gradient_yet()
         with_zeros_in_place_of_none()
         with_own_hooks()
         with_hooks_on_sums()
         with_late_checkpoints()
         checkpoints_keep_the_overlap()
-    looking_at_what_is_gone()
 
 
 def test_what_scripts_do_to_gradients(ranks):

@@ -34,7 +34,7 @@ def with_second_optimizer(model, make, **options):
 
 def second_optimizers():
     model = mlp()
-    with one_warning("'0.weight'", "average_gradients"):
+    with pytest.raises(RuntimeError, match="'0.weight'.*average_gradients"):
         train(model, [*with_second_optimizer(model, ours)], 5)
 
     for clip, order in (None, 1), (None, -1), (0.05, 1):
@@ -271,7 +271,7 @@ def changed_on_one_rank():
     optimizer = ours(model, SPARSE)
     train(model, optimizer, 3)
     model[2].weight.data[0, 0] += dist.get_rank()
-    with one_warning("different '2.weight'", "alike"):
+    with pytest.raises(RuntimeError, match="different '2.weight'.*alike"):
         train(model, optimizer, range(3, 20))
 
 
@@ -290,7 +290,9 @@ def averaged_already():
     with one_warning("clipped to 0.05", "max_grad_norm"):
         for step in range(3):
             loss(model, step).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 0.05)
+            norm = flat(p.grad for p in model.parameters()).norm()
+            for p in model.parameters():
+                p.grad *= 0.05 / norm
             optimizer.step()
 
 

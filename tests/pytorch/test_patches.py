@@ -11,7 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from reference import batch, loss, mlp, no_warning, one_warning, ours, theirs
+from reference import batch, loss, mlp, no_warning, one_warning, ours
 from scape._comm import topology
 from scape._comm.script_collectives import guard_script_collectives
 from scape._torch import patches
@@ -36,7 +36,6 @@ CASES = {
     Patch.CLIP: ("_clip", lambda m: clip_grad_norm_(m.parameters(), 1)),
     Patch.RUN_BACKWARD: ("_run_backward", lambda m: loss(m, 0).backward()),
     Patch.MODULE_ZERO_GRAD: ("_zero_grad", lambda m: m.zero_grad()),
-    Patch.OPTIMIZER_ZERO_GRAD: ("_zero_grad", lambda m: theirs(m).zero_grad()),
     Patch.REGISTER_HOOK: (
         "_register_hook",
         lambda m: m[0].bias.register_post_accumulate_grad_hook(id),

@@ -16,16 +16,15 @@ from recipes import announcements, as_release_0_7, recommending, settings
 from reference import CLOSE, DENSE, equal_on_all_ranks, flat, gap, loss, mlp, ours, theirs, train
 from regrouping import Member, fails
 from runs import WAYS, Run
-from torch.distributed.algorithms.join import Join
 
 RECIPE = {"recipe": "recommended"}
 SHORT = {**RECIPE, "ramp_steps": 8, "max_grad_norm": 0.1}
 RECOMMENDED = {
     **{"recipe": "recommended", "density": 0.1, "wire": "float4", "block_length": 1},
     **{"ramp_steps": 64, "ramp_power": 1, "damping": 8, "delay": 1},
-    **{"overlap_backward": True, "transport": None},
+    **{"overlap_backward": False, "transport": None},
 }
-DEFAULT = {**RECOMMENDED, "recipe": None, "delay": 0, "overlap_backward": False}
+DEFAULT = {**RECOMMENDED, "recipe": None, "delay": 0}
 SLOW_LINKS = {"density": 0.055, "wire": "ternary", "block_length": 16, "damping": 16}
 on_cpus = pytest.mark.gloo_only("the choice of settings does not depend on the device")
 
@@ -35,7 +34,7 @@ def values():
     slow = {"recipe": "slow_links"}
     assert settings(ours(mlp(), slow)) == {**RECOMMENDED, **SLOW_LINKS, **slow}
     given = {"density": 0.1, "wire": "float4", "block_length": 1, "ramp_steps": 0, "delay": 0}
-    given.update(overlap_backward=False, damping=8, **slow)
+    given.update(overlap_backward=True, damping=8, **slow)
     with announcements() as said:
         assert settings(ours(mlp(), given)) == {**RECOMMENDED, **given}
     assert not said
@@ -114,10 +113,6 @@ def left_off():
         optimizer.average_gradients(torch.optim.SGD(model[2].parameters(), 0))
         return optimizer
 
-    def joined(model, **options):
-        Join([optimizer := ours(model, RECIPE, **options)], divide_by_initial_world_size=False)
-        return optimizer
-
     def leading(model):
         other = ours(model[2], RECIPE, delay=0)
         return ours(model[0], RECIPE, also_steps=other)
@@ -127,13 +122,10 @@ def left_off():
 
     for make, off, why in [
         (making(lag=2), ["delay"], "lag is 2"),
-        (making(lag=0), ["delay", "overlap_backward"], "lag is 0"),
+        (making(lag=0), ["delay"], "lag is 0"),
         (making(rank_local="2.bias"), ["delay"], "rank-local"),
         (making(**DENSE), ["damping", "ramp_steps", "delay"], "the density is 1"),
-        (making(pipeline_group=dist.new_subgroups(1)[0]), ["overlap_backward"], "pipeline"),
-        (lambda model: joined(model, buckets=2), ["overlap_backward"], "Join"),
         (second, ["delay"], "average_gradients"),
-        (joined, ["overlap_backward"], "Join"),
         (leading, ["delay"], "also_steps"),
     ]:
         with announcements() as said:
@@ -142,7 +134,7 @@ def left_off():
             optimizer.load_state_dict(optimizer.state_dict())
             train(model, optimizer, 1)
         lacking = [name for name, value in settings(optimizer).items() if value == 0]
-        assert sorted(lacking) == sorted(off) and equal_on_all_ranks(model[0]), why
+        assert {*lacking} == {*off, "overlap_backward"} and equal_on_all_ranks(model[0]), why
         assert len(said) == (dist.get_rank() == 0), said
         assert all(f"leaves {', '.join(off)} off" in text and why in text for text in said), said
     assert settings(ours(mlp(), RECIPE, damping=0, ramp_steps=2))["delay"] == 0
@@ -181,7 +173,7 @@ def keeps_settings(folder):
         resumed.train(3, 5)
 
     with as_release_0_7():
-        (run := new(damping=8, delay=1, overlap_backward=True)).train(0, 3)
+        (run := new(damping=8, delay=1)).train(0, 3)
         run.save(folder)
     (resumed := new(**RECIPE)).load(folder, "dcp")
     assert settings(resumed.optimizer) == {**RECOMMENDED, "ramp_steps": 0}
@@ -218,13 +210,50 @@ def resumes_without_options(folder):
     with announcements() as said:
         (dense := new(density=1)).load(folder, "dcp")
     assert not said and dense.train(3, 5) == run.train(3, 5)
-    (sparse := new()).load(folder, "dcp")
+    (sparse := new(density=0.1)).load(folder, "dcp")
     assert settings(sparse.optimizer) == {**DEFAULT, "ramp_steps": 0}
 
 
 @on_cpus
 def test_without_options_a_resumed_run_keeps_its_damping_and_warm_up(ranks, tmp_path):
     ranks(2, resumes_without_options, tmp_path)
+
+
+def resumes_with_what_it_had(folder):
+    given = {"density": 0.3, "wire": "ternary", "block_length": 8, "ramp_steps": 2, "delay": 1}
+    for options in given, {**given, **RECIPE}, {"recipe": "slow_links"}, {"density": 1}:
+        (run := Run(**{"ramp_steps": None, **options})).train(0, 3)
+        run.save(folder)
+        expected = run.train(3, 6)
+        for way in WAYS:
+            (resumed := Run(ramp_steps=None)).load(folder, way)
+            assert settings(resumed.optimizer) == {**settings(run.optimizer), "recipe": None}
+            assert resumed.train(3, 6) == expected
+
+
+@on_cpus
+def test_a_resumed_run_keeps_every_setting_that_the_script_does_not_pass(ranks, tmp_path):
+    ranks(2, resumes_with_what_it_had, tmp_path)
+
+
+def changes_recipe():
+    def continued(saved, **options):
+        (optimizer := ours(mlp(), options)).load_state_dict(saved.state_dict())
+        return optimizer
+
+    train(model := mlp(), first := ours(model, RECIPE), 2)
+    slow = continued(first, recipe="slow_links")
+    assert slow.param_groups[0]["lr"] == 2 * first.param_groups[0]["lr"]
+    # A run that has named no recipe remembers whose rate it has.
+    assert continued(continued(slow), **RECIPE).param_groups[0]["lr"] == first.param_groups[0]["lr"]
+    torch.optim.lr_scheduler.StepLR(first, 10)
+    with pytest.raises(ValueError, match="'slow_links' needs 2 times the learning rate"):
+        continued(first, recipe="slow_links")
+
+
+@on_cpus
+def test_the_rate_follows_another_recipe_or_the_load_says_why_not(ranks):
+    ranks(2, changes_recipe)
 
 
 def with_a_skipped_step(options, saved=None, first=0):
@@ -254,7 +283,7 @@ def resumes(options):
         assert torch.equal(with_a_skipped_step(options, states[step], step)[0], weights), step
 
 
-@pytest.mark.parametrize("options", [{"buckets": 2}, {"overlap_backward": False}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"overlap_backward": True, "buckets": 2}], ids=str)
 def test_a_warm_up_with_a_skipped_step_resumes_bitwise_anywhere(ranks, options):
     ranks(2, resumes, options)
 

@@ -220,7 +220,7 @@ def refusals() -> None:
         (lambda g: ours(mlp(), SPARSE, process_group=g, wire="float8"), "wire is float8"),
         (
             lambda g: ours(mlp(), SPARSE, process_group=g, delay=1),
-            "delay is 1, which differs from 0",
+            "delay is 1, which differs from the default",
         ),
         (trained, "has taken its 9 steps in another run than rank 1"),
         (joint, "also_steps"),

@@ -7,7 +7,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
-from reference import equal_on_all_ranks, flat, gap, mlp, no_warning, one_warning, ours, train
+from reference import equal_on_all_ranks, flat, gap, mlp, no_warning, ours, train
 from test_delay import DELAYED, OVERLAP
 
 
@@ -45,15 +45,15 @@ def restores(cases):
             if delivers:
                 optimizer.deliver()
             replace(model, best)
-            with no_warning() if delivers else one_warning("the model no longer has"):
-                optimizer.state_dict()
-            with no_warning() if delivers else one_warning("weights were replaced"):
+            with no_warning():
                 optimizer.deliver() if ends else train(model, optimizer, [3])
                 assert gap(model, best) == 0 and not optimizer.report()["skipped"]
                 train(model, optimizer, [4])
                 optimizer.deliver()
             results.append(flat(model))
-        assert torch.equal(*results) and gap(model, best) > 0 and equal_on_all_ranks(model)
+        # deliver() also drops the updates that error feedback holds for a replaced tensor.
+        assert ends or torch.equal(*results)
+        assert gap(model, best) > 0 and equal_on_all_ranks(model)
 
 
 def test_restored_weights_stay(ranks):
@@ -85,12 +85,13 @@ def edits():
             model = mlp()
             optimizer = ours(model, DELAYED, delay_start=0)
             if not watches:
-                optimizer._replica.edits.replacements = None
+                optimizer._replica.edits.weights._judge = lambda *_: None
             for step in range(6):
                 train(model, optimizer, [step])
                 edit(model, step)
                 if step == 1:
                     optimizer.load_state_dict(optimizer.state_dict())
+            train(model, optimizer, [6])
             optimizer.deliver()
             results.append(flat(model))
         assert torch.equal(*results), edit

@@ -13,7 +13,6 @@ from reference import (
     gap,
     loss,
     mlp,
-    one_warning,
     ours,
     train,
 )
@@ -115,8 +114,12 @@ def moments():
     assert "exp_avg" not in entry and entry.get("exp_avg_sq") is None
     torch.save(entry, file := io.BytesIO())
     assert torch.load(io.BytesIO(file.getvalue()), weights_only=True) == entry
-    with one_warning("no effect"):
+    with pytest.raises(RuntimeError, match="'exp_avg' cannot be set.*adamw_state_dict"):
         entry["exp_avg"] = 0
+    optimizer.state[model[0].weight] = {"exp_avg_sq": torch.zeros_like(model[0].weight)}
+    with pytest.raises(RuntimeError, match="'exp_avg_sq' cannot be set"):
+        optimizer.step()
+    optimizer.state[model[0].weight] = entry
 
     state = optimizer.adamw_state_dict()  # This is the way out that the error names.
     state["state"][0]["exp_avg"][:8] = 0

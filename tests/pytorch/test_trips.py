@@ -117,7 +117,7 @@ def test_a_step_takes_4_one_way_trips_and_3_without_clipping(ranks, count):
         assert audited <= max(steady) + 1, options
 
 
-def record_delayed_steps(is_long):
+def record_delayed_steps(is_long, overlaps):
     """A long message is striped. Its slots are as large, in proportion, as at real sizes."""
     events, names = [], itertools.count()
     make, spread = mailbox.Mailbox.__init__, mailbox.Mailbox.spread
@@ -132,6 +132,7 @@ def record_delayed_steps(is_long):
         long_link.spread_messages(2 * (dist.get_world_size() - 1), stripe_bytes=128)
     model = layers(8)
     options = {"recipe": "recommended", "ramp_steps": 0, "max_grad_norm": 1.0}
+    options["overlap_backward"] = overlaps
     optimizer = scape.SparseAdamW(model.parameters(), model=model, **options)
     assert mailbox.mailbox_of(optimizer._replica.comm.group).connections == 1 + is_long
     for step in range(8):
@@ -145,14 +146,20 @@ def record_delayed_steps(is_long):
     return events
 
 
-@pytest.mark.parametrize("is_long", [False, True], ids=["short", "long"])
+@pytest.mark.parametrize("is_long, overlaps", [(False, False), (False, True), (True, False)])
 @pytest.mark.parametrize("count", [4, pytest.param(16, marks=pytest.mark.slow)])
-def test_a_delayed_step_takes_3_one_way_trips_on_any_number_of_ranks(ranks, count, is_long):
-    logs = ranks(count, record_delayed_steps, is_long)
+def test_a_delayed_step_takes_3_one_way_trips_on_any_number_of_ranks(
+    ranks, count, is_long, overlaps
+):
+    """Without buckets, the ranks' hyperparameters travel in a message of their own."""
+    logs = ranks(count, record_delayed_steps, is_long, overlaps)
     marks = replay(logs)
     assert [marks[step] - marks[step - 1] for step in (6, 7)] == [3, 3]
     last_two = logs[1][logs[1].index(("mark", 5)) : logs[1].index(("mark", 7))]
-    messages, short = sum(what == "send" for what, _ in last_two) / 2, 3 * (count - 1) + 1
+    messages, short = (
+        sum(what == "send" for what, _ in last_two) / 2,
+        (4 - overlaps) * (count - 1) + 1,
+    )
     assert messages > short if is_long else messages == short
 
 

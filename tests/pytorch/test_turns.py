@@ -5,6 +5,7 @@ import copy
 import math
 from typing import NamedTuple
 
+import machine
 import pytest
 import torch
 import torch.distributed as dist
@@ -12,7 +13,7 @@ from reference import equal_on_all_ranks, flat, gap, loss, mlp, no_warning, ours
 from torch import nn
 
 RECIPE = {"recipe": "recommended", "ramp_steps": 8}
-PLAIN = {"delay": 0, "overlap_backward": False}
+PLAIN = {"delay": 0}
 on_host = pytest.mark.gloo_only("long runs, whose steps are the same on every device")
 pytestmark = pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
 
@@ -114,7 +115,9 @@ def frozen_and_unused(options):
         run.train(16, 18, loss=at_first_weights)
     assert gap(frozen.model[0], before) == 0
     extra = frozen.optimizer.memory()["residual"] - unused.optimizer.memory()["residual"]
-    assert extra == 2 * frozen.model[0][0].weight.nbytes // options.get("ranks_per_node", 1)
+    dist.all_reduce(extra := torch.tensor(extra, device=machine.device()))
+    nodes = dist.get_world_size() // options.get("ranks_per_node", 1)
+    assert extra == 2 * frozen.model[0][0].weight.nbytes * nodes
     for run in runs:
         run.train(18, 19, loss=at_first_weights).weights()
     assert frozen.optimizer.report()["bytes"] == unused.optimizer.report()["bytes"]

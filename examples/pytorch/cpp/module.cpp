@@ -243,8 +243,6 @@ NB_MODULE(_core, m) {
       .def("all_gather", &optimizer::all_gather, "stream"_a, without_gil)
       .def("select", &optimizer::select, "stream"_a, without_gil)
       .def("wait_for_masks", &optimizer::wait_for_masks, "stream"_a, without_gil)
-      .def("forget_observed", &optimizer::forget_observed, "begin"_a, "end"_a, "stream"_a)
-      .def("forget_norms", &optimizer::forget_norms, "stream"_a)
       .def("restart_boosts", &optimizer::restart_boosts, "begin"_a, "end"_a, "stream"_a)
       .def("boost_memory",
            [](optimizer& self) {

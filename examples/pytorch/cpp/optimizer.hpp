@@ -104,10 +104,6 @@ class optimizer {
   virtual void select(address stream) = 0;
   //! Orders `stream` after the mask's all-gather, which update() leaves running.
   virtual void wait_for_masks(address stream) = 0;
-  //! See embedded_optimizer::forget_observed().
-  virtual void forget_observed(std::int64_t begin, std::int64_t end, address stream) = 0;
-  //! See embedded_optimizer::forget_norms().
-  virtual void forget_norms(address stream) = 0;
   //! For the next three, see embedded_optimizer.
   virtual void restart_boosts(std::int64_t begin, std::int64_t end, address stream) = 0;
   [[nodiscard]] virtual std::array<std::span<std::byte>, 2> boost_memory() = 0;
@@ -302,10 +298,6 @@ class optimizer_of final : public optimizer {
     select(stream);
     optimizer_->wait_for_masks(context(stream));
   }
-  void forget_observed(std::int64_t begin, std::int64_t end, address stream) override {
-    optimizer_.forget_observed(context(stream), {begin, end});
-  }
-  void forget_norms(address stream) override { optimizer_.forget_norms(context(stream)); }
   void restart_boosts(std::int64_t begin, std::int64_t end, address stream) override {
     optimizer_.restart_boosts(context(stream), {begin, end});
   }

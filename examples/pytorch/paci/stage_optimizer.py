@@ -31,7 +31,7 @@ def sparse_adamw(
         warnings.filterwarnings("ignore", "scape: max_grad_norm and skipped steps do not cover")
     options = {"damping": args.damping, "ramp_steps": 0 if args.damping else args.steps // 4}
     if args.has_recipe:  # but nothing may run beside the pipeline's transfers
-        options = {"recipe": "recommended", "delay": 0, "overlap_backward": False}
+        options = {"recipe": "recommended", "delay": 0}
     return scape.SparseAdamW(
         module.parameters(),
         betas=(args.beta1, BETA2),

@@ -100,14 +100,6 @@ class embedded_optimizer {
     if (node == nullptr) return f(internals::step_of(optimizer_, op, ctx).tensors());
     f(by_tensor(op, ctx, state(), node->topology()));
   }
-  //! Keeps gradients that the trainer has discarded from influencing the next damping bases. It
-  //! clears all gradient statistics that the matrices in `elements` have collected since their last
-  //! refresh. Call it during a step with buckets.
-  void forget_observed(context_type const& ctx, index_range elements) {
-    auto const& s = state();
-    if (s.damping && s.damping->observes(s.slots.calls()))
-      s.damping->forget(s.who(), ctx, elements);
-  }
   //! Restarts the boosts of the matrices in `elements`. All ranks call it, between steps.
   void restart_boosts(context_type const& ctx, index_range elements) {
     if (auto const& s = state(); s.damping) s.damping->restart_boosts(s.who(), ctx, elements);
@@ -127,11 +119,6 @@ class embedded_optimizer {
     std::vector<std::byte> copy(s.damping->state().size());
     state_type::runtime::copy(s.who(), copy.data(), s.damping->state().data(), copy.size());
     s.damping->restore(s.who(), std::move(copy));
-  }
-  //! Leaves the gradients that the step has got so far out of step_state::least_square and
-  //! most_square. Call it during a step with buckets, once the trainer has discarded them all.
-  void forget_norms(context_type const& ctx) {
-    state_type::runtime::run(state().who(), ctx, detail::forget_norms{state().intake->scalars});
   }
   //! Sets the allocator for steps whose messages exceed the optimizer's memory, such as a flush.
   void use_allocator(extra_allocator allocator) { state().extra.allocator = std::move(allocator); }

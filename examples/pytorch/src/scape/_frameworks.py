@@ -42,6 +42,7 @@ from ._model.recipe import describe
 from ._model.selection import Entry as Entry
 from ._model.selection import entries_of as entries_of
 from ._model.selection import patterns_of as patterns_of
+from ._optimizer import delivery
 from ._optimizer.join import can_catch_up as can_catch_up
 from ._optimizer.parameter_change import train_new_parameters
 from ._optimizer.regrouper import Regrouping
@@ -72,6 +73,7 @@ from ._step.backward import displace_others
 from ._step.health import Health
 from ._step.repeat import Overflows as Overflows
 from ._step.sketch import Sketch
+from ._watch import local_clipping as local_clipping
 from ._watch.gradient_watch import GradientWatch as GradientWatch
 from .optimizer import SparseOptimizer
 
@@ -80,7 +82,7 @@ from .optimizer import SparseOptimizer
 
 def in_step(optimizer: SparseOptimizer) -> bool:
     """Whether gradients have been taken that the next step is to apply."""
-    return optimizer._replica.in_step and not optimizer._replica.is_emptied
+    return optimizer._replica.in_step
 
 
 def skipped(optimizer: SparseOptimizer) -> torch.Tensor:
@@ -170,25 +172,14 @@ def skips_in_flight(optimizer: SparseOptimizer) -> bool:
     return replica.in_flight and replica.delay is not None and bool(replica.delay.sent[0])
 
 
-def deliver_at_end(optimizer: SparseOptimizer) -> None:
-    """Collective. Applies the pending delayed update at the end of training. If training stopped
-    between micro-batches, that is impossible, and this function warns instead."""
+def deliver_at_end(optimizer: SparseOptimizer, keeps_weights: bool = False) -> None:
+    """Collective. Applies the pending delayed update at the end of training, or drops it if the run
+    `keeps_weights` that it has evaluated or saved. If training stopped between micro-batches, that
+    is impossible, and this function warns instead."""
     if in_flight(optimizer) and in_step(optimizer):
         warn(optimizer, "training ended within a step, so the weights lack the delayed step before")
     else:
-        optimizer.deliver()
-
-
-def after_each_step(optimizer: SparseOptimizer, hook: Callable[..., None]) -> Any:
-    """Registers a post-step hook that must not write to the weights. This avoids the cost of
-    monitoring the hook for such writes."""
-    return torch.optim.Optimizer.register_step_post_hook(optimizer, hook)
-
-
-def run_step_hook(optimizer: SparseOptimizer, hook: Callable[[], Any]) -> Any:
-    """Calls a framework's hook after a step. If it writes to the weights, deliver() repeats it."""
-    training = optimizer._training
-    return training.step_hooks.run(lambda _: hook(), optimizer, training.parameters)
+        delivery.deliver(optimizer._training, keeps_weights)
 
 
 def deliver_after_load(optimizer: SparseOptimizer) -> None:
@@ -250,14 +241,12 @@ class NormEstimate:
             alive = weakref.ref(optimizer)
 
             def observe(parameters: Any, batch: Any) -> None:
-                if not batch:
-                    sketch.clear()
-                elif (owner := alive()) is not None and not (delays(owner) and has_norm(owner)):
+                if (owner := alive()) is not None and not (delays(owner) and has_norm(owner)):
                     sketch.add_batch(parameters, batch)
 
             self._observe = observe
             optimizer._training.observers.append(observe)
-            self._after_step = after_each_step(optimizer, lambda *_: sketch.clear())
+            self._after_step = optimizer.register_step_post_hook(lambda *_: sketch.clear())
 
     def __call__(self) -> torch.Tensor | None:
         """Collective. Returns the estimate, or None if the gradients were freed unsketched."""
@@ -272,7 +261,7 @@ class NormEstimate:
         if self._freed is None:
             return None
         replica.settle()  # Wait for the worker, which fills the sketch.
-        return self._freed.mean_norm(replica.replicas.group, own, replica.queue.scale) / divisor
+        return self._freed.mean_norm(replica.replicas.group, own) / divisor
 
     def close(self) -> None:
         if self._freed is not None:

@@ -8,7 +8,7 @@ import torch
 
 from ._step import health
 from ._step.backward import any_hooks
-from ._torch.internals import HookedGradScaler, scale_tensor
+from ._torch.internals import HookedGradScaler
 from ._watch import loss_scale
 from .optimizer import SparseOptimizer
 
@@ -17,7 +17,7 @@ class GradScaler(HookedGradScaler):
     """torch.amp.GradScaler whose scale falls on all ranks when one of them has an Inf.
 
     With torch's own all ranks skip the step too, but each has a scale of its own.
-    `overlap_backward` needs this one, which tells the backward pass its scale.
+    `overlap_backward` needs this one, which keeps the gradients in `grad` until the step.
     """
 
     @wraps(HookedGradScaler.__init__, assigned=())
@@ -35,7 +35,7 @@ class GradScaler(HookedGradScaler):
             each = map(self.scale, outputs)
             return type(outputs)(each) if isinstance(outputs, (list, tuple)) else each
         scaled = super().scale(outputs)
-        loss_scale.attach(scaled, scale_tensor(self))
+        loss_scale.attach(scaled)
         return scaled
 
     def _scape_after_unscale(

@@ -9,7 +9,6 @@ from typing import Any, Callable, Iterable, Iterator, NamedTuple, TypeVar
 import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.join import JoinHook
-from torch.utils.hooks import RemovableHandle
 
 from ._comm.consistency import expect_agreement
 from ._model.groups import settings_of
@@ -35,7 +34,7 @@ from ._step.replica import Replica
 from ._step.step import take_step
 from ._step.worker import expect_no_capture
 from ._torch import internals
-from ._watch import loss_scale
+from ._watch import loss_scale, torch_guards
 
 Self = TypeVar("Self", bound="SparseOptimizer")
 
@@ -89,32 +88,32 @@ class SparseOptimizer(torch.optim.Optimizer):
             the second by default.
         eps: added to the root.
         weight_decay: decoupled.
-        recipe: "recommended" chooses damping, a short sparsity warm-up, `delay`, `overlap_backward`
-            and on GPUs the host transport, in place of the defaults below. So accumulate gradients
-            under `no_sync`, and call `deliver` at the end. "slow_links" also lowers `density` and
-            `wire`, and wants twice the learning rate. Options that you pass override it. It leaves
-            off, and logs, a part that is impossible. `density=1` turns its damping, warm-up and
-            delay off, and `damping=0` the last two. A resumed run keeps its saved settings.
+        recipe: "recommended" chooses damping, a short sparsity warm-up, `delay` and on GPUs the
+            host transport, in place of the defaults below. So call `deliver` at the end.
+            "slow_links" also lowers `density` and `wire`, and wants twice the learning rate.
+            Options that you pass override it. It leaves off, and logs, a part that is impossible.
+            `density=1` turns its damping, warm-up and delay off, and `damping=0` the last two. A
+            resumed run keeps the saved settings that you do not pass, with or without a recipe.
         density: fraction of the parameters that are sent in a step; without damping, 1 is the dense
             optimizer. Tensors of one dimension are always sent.
         ramp_steps: the sparsity warm-up, in which the density falls from 1. If it is not given, it
-            is 64, or none with `damping` or where everything is sent. A resumed run that passes
-            neither option keeps the saved values of both. With `damping=0`, a density below 1 needs
-            it: three quarters of the run, with a ramp_power of 0.5.
+            is 64, or none with `damping` or where everything is sent. With `damping=0`, a density
+            below 1 needs it: three quarters of the run, with a ramp_power of 0.5.
         ramp_power: step t of that warm-up sends density ** ((t / ramp_steps) ** ramp_power). Below
             1 it leaves the high densities sooner, so that the same bytes pay for a longer one.
         max_grad_norm: clips the norm of the ranks' mean gradient, as `clip_grad_norm_` does behind
             DistributedDataParallel. Below a density of 1, or with quantization, it is the norm of
             what is sent, after each rank has clipped its own gradient to P times the limit.
             `math.inf` only measures it. The attribute of this name may be set between steps.
+            `step` refuses gradients that torch's `clip_grad_norm_` has clipped.
         wire: "float4", "ternary", "float8", "bfloat16" or "float32", for every value sent. What
             rounding leaves out is sent later.
         process_group: the ranks that each have a copy of the model; all by default. Where it is
             split too, as by FSDP2, the ranks with the same model partition.
         model: give it, and its buffers and its parameters that are not trained here become those of
             rank 0 too, and errors and saved states name the parameters: give it always or never.
-            It also lets the optimizer warn of parameters that come to differ between ranks, and
-            shows damping which matrices are transposed.
+            It also lets the optimizer refuse other parameters that come to differ between ranks,
+            and shows damping which matrices are transposed.
         block_length: 8 or 16 selects runs of so many neighbouring parameters (block top-k), which
             makes the step faster and the mask smaller, at some cost in loss. 1 selects singly.
         ranks_per_node: above 1, hierarchical sync. So many consecutive ranks of the whole job are a
@@ -141,8 +140,9 @@ class SparseOptimizer(torch.optim.Optimizer):
             are updated with this rank's gradient, and the optimizer's state holds their values.
         overlap_backward: adds each gradient to the error-feedback residual as soon as the backward
             pass has made it, sends it and frees it; the top-k runs beside the next forward pass.
-            `grad` is then None, all backward passes of a step but the last belong under `no_sync`,
-            and clearing gradients before `step` has a cost: see `zero_grad`. Needs a `lag` of 1 or more.
+            That saves the gradients' memory, except under a GradScaler. All backward passes of a
+            step but the last belong under `no_sync`, and reading or clearing `grad` before `step`
+            raises RuntimeError. Needs a `lag` of 1 or more.
         buckets: in how many parts the parameters of each dtype and sharding are sent, each with its
             own top-k. With `overlap_backward` or a bfloat16 residual the default is 8, and fewer
             below 4 million parameters; otherwise there are none. Needs a `lag` of 1 or more.
@@ -216,7 +216,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         offload_residual: bool = False,
         broadcast_buffers: bool = True,
         rank_local: Entry | Iterable[Entry] | None = None,
-        overlap_backward: bool = not_given(False),
+        overlap_backward: bool = False,
         buckets: int | None = None,
         residual_dtype: str | torch.dtype = "float32",
         split: ByGroup | None = None,
@@ -330,7 +330,7 @@ class SparseOptimizer(torch.optim.Optimizer):
 
     @property
     def overlap_backward(self) -> bool:
-        """The argument of this name, or the recipe's choice."""
+        """The argument of this name."""
         return self._training.options.overlap_backward
 
     @contextmanager
@@ -402,39 +402,19 @@ class SparseOptimizer(torch.optim.Optimizer):
         return self._replica.replicas.group or dist.group.WORLD
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """With `overlap_backward`, between a backward pass and `step`, it also clears this rank's
-        error-feedback residual, which has the gradients. If some were sent already, the next
-        `step` may be skipped on all ranks."""
+        """As in torch.optim. With `overlap_backward`, it raises RuntimeError between a backward
+        pass and `step`, and changes nothing."""
         in_step = self._replica.in_step and not self._replica.interrupted
         if self._gradient_name != "grad" and in_step and not self._replica.queue.is_abandoned():
             raise RuntimeError(
                 f"scape: zero_grad() came between a backward pass and step(). {CANNOT_DROP}"
             )
+        torch_guards.report_cleared(self, set_to_none)
         super().zero_grad(set_to_none)
         self._training.norm_reads.note_zeroed()
         for other in self._followers:
             other.zero_grad(set_to_none)
         self._micro_batches.note_zeroed()
-
-    def register_step_post_hook(self, hook: Callable[..., None]) -> RemovableHandle:
-        """As in torch.optim. If the hook writes to the weights after a step, as a pruning mask
-        does, `deliver` and `flush` call it again once they have changed them. They warn if
-        its edit does not look like a mask, a clamp or a renormalization."""
-
-        def watched(
-            optimizer: SparseOptimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-        ) -> None:
-            others = args[1:]  # the first is the optimizer
-
-            def call(owner: SparseOptimizer) -> None:
-                if handle.id in handle.hooks_dict_ref():  # else it has been removed since
-                    hook(owner, (owner, *others), kwargs)
-
-            training = optimizer._training
-            training.step_hooks.run(call, optimizer, training.parameters)
-
-        handle = super().register_step_post_hook(watched)
-        return handle
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Every rank calls it. All skip the step if one has an Inf or a NaN in its gradient. The
@@ -456,8 +436,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         """With `delay`, applies the changes of the step in flight, also those of `also_steps`: for
         the last evaluation and the final model. Every rank calls it, between steps. Training may go
         on, and its next gradient is taken at the new weights. Without such a step it does nothing.
-        If the script has replaced the weights since that step, they stay as they are. Otherwise
-        the post-step hooks that wrote to the weights after that step run again."""
+        A tensor that the script has written to since that step, as by pruning or loading, stays as
+        it is."""
         delivery.deliver(self._training)
 
     @torch.no_grad()
@@ -465,8 +445,8 @@ class SparseOptimizer(torch.optim.Optimizer):
     def flush(self, lr_scale: float = 0.25) -> None:
         """For the end of a run: delivers what error feedback still holds. Every rank calls it,
         between steps. It clears the gradients, and sends every coordinate once; only the
-        quantization error of that remains. Training may go on. Like `deliver`, it repeats the
-        post-step hooks that wrote to the weights. It counts as a step.
+        quantization error of that remains. Training may go on. Like `deliver`, it leaves the tensors
+        as they are that the script has written to since the last step. It counts as a step.
 
         It uses `lr_scale` times the groups' learning rates. At 1, all stale coordinates take their
         whole steps at once, and together they overshoot."""
@@ -478,15 +458,18 @@ class SparseOptimizer(torch.optim.Optimizer):
             )
         expect_no_capture(self._training.device)
         optimizers = [self, *self._followers]
-        self._training.end_emptied_step()
         for optimizer in optimizers:
+            optimizer._replica.expect_working()
             optimizer._replica.settle("flush()")
-            optimizer._training.step_hooks.before_update(optimizer._training.parameters)
+        self.deliver()
+        edited = [delivery.edited_tensors(optimizer._training) for optimizer in optimizers]
         self.zero_grad()
+        for slots in edited:
+            delivery.keep(slots)
         with hidden_gradients([p for opt in optimizers for p in opt._training.parameters]):
             self._step_all(scaled=False, flush=True, lr_scale=lr_scale)
-        for optimizer in optimizers:
-            optimizer._training.step_hooks.repeat(optimizer, optimizer._replica.audit)
+        for optimizer, slots in zip(optimizers, edited):
+            optimizer._replica.edits.after_delivery(slots)
 
     @on_own_device
     def state_dict(self) -> dict[str, Any]:
@@ -506,7 +489,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         another number of ranks. Tensors are matched by name, so the options for buckets and nodes
         and the parameters' memory formats may differ. Also takes the state of a
         torch.optim.AdamW, after which a sparsity warm-up and the bases of damping begin anew.
-        The saved run's settings replace those that a recipe has chosen.
+        The saved run's settings replace those that the script has not passed. If the script names
+        another recipe, the saved learning rates are scaled as that recipe needs.
 
         Every rank calls it, after loading the model's weights, since it restores this rank's own
         values of rank-local tensors. Where one rank cannot load its part, all raise ValueError and
@@ -553,10 +537,10 @@ class SparseOptimizer(torch.optim.Optimizer):
     @torch.no_grad()
     @on_own_device
     def _take_step(self) -> None:
-        self._training.step_hooks.forget()
         found_inf, self._training.found_inf = self._training.found_inf, None
         if self._training.leader is None:
-            self._step_all(found_inf is not None or hasattr(self, "found_inf"))
+            scaled = found_inf is not None or hasattr(self, "found_inf")
+            self._step_all(scaled, overflow=self._agreed_overflow() if found_inf is None else None)
             for optimizer in self._followers:
                 optimizer._stepped_by_leader = True
                 internals.mark_stepped(optimizer)
@@ -568,7 +552,37 @@ class SparseOptimizer(torch.optim.Optimizer):
         if found_inf is not None:
             found_inf.copy_(self._replica.overflowed())
 
-    def _step_all(self, scaled: bool, flush: bool = False, lr_scale: float = 1) -> None:
+    def _agreed_overflow(self) -> torch.Tensor | None:
+        """Returns whether the GradScaler of any rank has found an overflow, or None if the step
+        needs no such flag. Buckets and a delay add a rank's gradient to its residual before the
+        step learns of the others' gradients."""
+        training, replica = self._training, self._replica
+        has_agreed, training.has_agreed = training.has_agreed, False
+        needs_flag = replica.delays() or any(o._replica.queue for o in (self, *self._followers))
+        if (found := getattr(self, "found_inf", None)) is None or not needs_flag:
+            return None
+        flag = torch.zeros((), device=training.device).add_(found)
+        if not has_agreed:
+            if not self._can_ask_ranks():
+                return None
+            self._any_rank({training.device: flag})
+            training.has_agreed = False
+        return flag != 0
+
+    def _can_ask_ranks(self) -> bool:
+        """Whether all ranks run a GradScaler for this step, and none has sent a gradient yet."""
+        training, replica = self._training, self._replica
+        return training.all_scale and not (
+            replica.repeats or training.attendance or replica.in_step
+        )
+
+    def _step_all(
+        self,
+        scaled: bool,
+        flush: bool = False,
+        lr_scale: float = 1,
+        overflow: torch.Tensor | None = None,
+    ) -> None:
         optimizers = [self, *self._followers]
         if take_repeated_step([opt._replica for opt in optimizers]):
             return
@@ -580,33 +594,28 @@ class SparseOptimizer(torch.optim.Optimizer):
         requests = [opt._training.request_step(scaled, lr_scale) for opt in optimizers]
         for optimizer in optimizers:
             optimizer._checkpointer.end_overwrite_warning()
-        drops = [opt._replica.drop for opt in optimizers]
         max_norm, attendance = self._training.max_norm(), self._training.attendance
         if attendance is not None:
             requests, max_norm = attendance.follow(requests, max_norm)
         waits = False
         for optimizer, request in zip(optimizers, () if flush else requests):
             waits |= optimizer._training.before_step(request.settings)
-        take_step(requests, max_norm, getattr(self, "grad_scale", None), flush, waits)
+        take_step(requests, max_norm, getattr(self, "grad_scale", None), flush, waits, overflow)
         for optimizer in optimizers:
             if attendance is not None:
                 optimizer._replica.set_shares(attendance.shares)
             optimizer._training.resets = 0
             optimizer._training.norm_reads.note_step(optimizer._training.parameters)
         self._training.announce_end_of_warm_up()
-        for optimizer, drop in zip(optimizers, drops):
-            optimizer._training.account_for(drop)
 
     @on_own_device
     def _any_rank(self, found: dict[torch.device, torch.Tensor]) -> None:
-        """For GradScaler: a flag that is set on one rank is set on all then. With overlap_backward,
-        a delay or Join only the step can tell, so the flag is clear until that has run."""
+        """For GradScaler: a flag that is set on one rank is set on all then. Under Join only the
+        step can tell, so the flag is clear until that has run."""
         self._replica.expect_working()
         device = self._replica.replicas.memory.device
         flag = found.setdefault(device, torch.zeros((), device=device))
-        training = self._training
-        asks_now = training.all_scale and not (self._replica.repeats or training.attendance)
-        if asks_now and not self.overlap_backward and not self._replica.delays():
+        if self._can_ask_ranks():
             for other in self._followers:
                 other._replica.local.expect_gradients()
                 for bucket in other._replica.parameter_sets:
@@ -616,6 +625,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             for gradient in map(local, gradients):
                 flag += ~gradient.to_dense().isfinite().all()
             self._replica.any_rank(flag)
+            self._training.has_agreed = True
         else:
             self._training.found_inf = flag.zero_()
 

@@ -30,24 +30,16 @@ struct bucket_scalars {
   //! because both decisions are made only afterwards.
   step_state for_sums = {};
 
-  SCAPE_HOST_DEVICE void forget_norms() {
-    for (auto& square : squares) square = 0;
-    micro_batches = 0;
-  }
   //! Sums up the step's gradients for the other ranks, and starts over for the next step.
   [[nodiscard]] SCAPE_HOST_DEVICE own_check take_check() {
     double sum = 0;
     for (auto const square : squares) sum += square;
     auto const check = own_check::of(!nonfinite, std::sqrt(sum), micro_batches);
-    forget_norms();
+    for (auto& square : squares) square = 0;
+    micro_batches = 0;
     nonfinite = false;
     return check;
   }
-};
-
-struct forget_norms {
-  bucket_scalars* scalars;
-  SCAPE_HOST_DEVICE void operator()() const { scalars->forget_norms(); }
 };
 
 //! Decides from its norm whether gradient i is dropped or clipped. Calls for different gradients

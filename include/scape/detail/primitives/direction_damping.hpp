@@ -240,12 +240,6 @@ class damper {
 
   // The functions below estimate, all-gather and adopt the next bases.
 
-  //! Discards what this rank has observed of the matrices in `range` since the last refresh.
-  SCAPE_COLD void forget(caller op, context_type const& ctx, index_range range) const {
-    for (auto const& m : plan_.touching(range)) {
-      if (m.observer == who_.rank || !spare_.empty()) runtime::enqueue_clear(op, ctx, sketch_of(m));
-    }
-  }
   //! Discards this rank's observations of all matrices if `*flag`, in the context's memory, is
   //! true.
   void forget_if(caller op, context_type const& ctx, bool const* flag) const {

@@ -68,7 +68,7 @@ def message_lines(message: Message, wanted: float, ranks_per_node: int) -> Itera
 def table(
     costs: Mapping[Format, Cost], times: Mapping[Format, Times], ddp: float, ranks_per_node: int
 ) -> Iterator[str]:
-    yield "  density  MB per node  no overlap  overlap_backward  and delay=1"
+    yield "  density  MB per node       plain  overlap_backward      delay=1"
     for sent, cost in costs.items():
         megabytes = ranks_per_node * (2 * cost.value_bytes + cost.mask_bytes) / 1e6
         plain, overlap, delay = times[sent]

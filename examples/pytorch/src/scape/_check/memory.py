@@ -27,18 +27,26 @@ CGROUP_LIMITS = "/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit
 
 
 class Residual(NamedTuple):
-    """How the error-feedback residual is stored: its dtype, and whether it is in host memory."""
+    """How the error-feedback residual is stored: its dtype, and whether it is in host memory. It
+    `takes_gradients` during the backward pass with overlap_backward."""
 
     dtype: torch.dtype = torch.float32
     is_offloaded: bool = False
+    takes_gradients: bool = True
 
     def arguments(self) -> str:
+        overlap = ["overlap_backward=True"] * self.takes_gradients
         narrow = ['residual_dtype="bfloat16"'] * (self.dtype == torch.bfloat16)
-        return ", ".join(narrow + ["offload_residual=True"] * self.is_offloaded)
+        return ", ".join(overlap + narrow + ["offload_residual=True"] * self.is_offloaded)
 
 
 # The ways to store the residual, in order of preference. Later ones need less device memory.
-RESIDUALS = Residual(), Residual(torch.bfloat16), Residual(torch.bfloat16, is_offloaded=True)
+RESIDUALS = (
+    Residual(takes_gradients=False),
+    Residual(),
+    Residual(torch.bfloat16),
+    Residual(torch.bfloat16, is_offloaded=True),
+)
 
 
 class Need(NamedTuple):
@@ -83,10 +91,11 @@ def matrices(parameters: int) -> tuple[int, list[int]]:
 
 
 def optimizer_bytes(job: Job, parameters: int, sent: Format, residual: Residual) -> float:
-    """Asks the core what it would allocate on this rank's device, with overlap and delay.
+    """Asks the core what it would allocate on this rank's device, with a delay.
     The result is infinite if a shard would be longer than the core allows."""
     (columns, lengths), node = matrices(parameters), None
     buckets = min(max(sum(lengths) // LEAST_BUCKET_LENGTH, 1), DEFAULT_BUCKETS)
+    buckets *= residual.takes_gradients
     try:
         if job.ranks_per_node > 1:
             entries = [SimpleNamespace(length=length, gradient_name="grad") for length in lengths]
@@ -150,13 +159,15 @@ def budget(job: Job, parameters: int, activations: int, sent: Format, ranks_on_h
     own = [optimizer_bytes(job, parameters, sent, each) for each in residuals]
     minus_device, minus_host, *sizes = job.largest([-device, -host, *own])
     weights, part = parameters * job.dtype.itemsize, parameters / job.ranks_per_node
-    model = weights * (1 + LIVE_GRADIENTS) + activations
+    model = weights + activations
     if job.ranks_per_node > 1:
         # Micro-batches add up in the node's sums. Without any, all gradients may wait instead.
         model += parameters * (2 if job.dtype == torch.bfloat16 else 4)
     sparse = {
         each: Need(
-            model, size + warm_up_bytes(part), each.is_offloaded * each.dtype.itemsize * part
+            model + weights * (LIVE_GRADIENTS if each.takes_gradients else 1),
+            size + warm_up_bytes(part),
+            each.is_offloaded * each.dtype.itemsize * part,
         )
         for each, size in zip(residuals, sizes)
     }

@@ -121,7 +121,7 @@ class Passes(NamedTuple):
 
 class Times(NamedTuple):
     """The seconds per steady-state step with clipping and damping: without overlap, with
-    overlap_backward, and with both overlap_backward and delay=1.
+    overlap_backward, and with delay=1 alone, as in the recipes.
     """
 
     plain: float
@@ -142,6 +142,10 @@ def sparse_step(
     # With damping, the values are sent only after the ranks have agreed not to skip the step.
     checked = max(passes.seconds + contention * mask_trip, mask_trip) + flags + trip
     plain = checked + pack + exchange(values) + rest + select
+    in_flight = exchange(values) + trip + exchange(values + mask)
+    taken = min(intake, pack)  # A delayed step() takes the gradient in before it returns.
+    beside = max(in_flight, pack - taken) + shard + select
+    delay = max(passes.seconds + contention * in_flight, beside) + taken + update
     passes = passes.with_intake(intake)
 
     def send(buckets: int) -> float:
@@ -156,9 +160,7 @@ def sparse_step(
     )
     slowed = passes.seconds + contention * (mask_trip + send(BUCKETS) - send(1))
     overlap = max(arrived, slowed + send(1)) + rest
-    in_flight = exchange(values) + trip + exchange(values + mask)
-    beside = max(in_flight, pack) + shard + select
-    return Times(plain, overlap, max(passes.seconds + contention * in_flight, beside) + update)
+    return Times(plain, overlap, delay)
 
 
 def choose_transport(
@@ -195,7 +197,7 @@ def dense_step(
 
 def hides_network(passes: Passes, cost: Cost, times: Times) -> bool:
     own = cost.pack + cost.shard + cost.update + cost.select
-    return times.delay <= AS_GOOD * (passes.with_intake(cost.intake).seconds + own)
+    return times.delay <= AS_GOOD * (passes.seconds + own)
 
 
 def timeout_minutes(dense: Times, broadcast: float) -> int:

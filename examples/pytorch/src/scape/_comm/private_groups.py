@@ -163,7 +163,7 @@ class PrivateGroups:
     With one rank per node, `within` is None and `between` is a copy of `group`.
 
     `abandoned_because` says why the current step will never finish, or is None. `in_doubt` is true
-    if that step failed or was dropped, so that a new optimizer treats it as abandoned. `journal`
+    if that step has had an error, so that a new optimizer treats it as abandoned. `journal`
     records the collectives that the step starts on `between`.
     """
 

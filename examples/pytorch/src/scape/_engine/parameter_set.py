@@ -11,7 +11,6 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -82,6 +81,8 @@ class ParameterSet:
     Attributes:
         gradients: this rank's own, from collect() to update(); empty tensors stand for zeros.
         withheld: the frozen parameters whose master weights may be ahead of the model.
+        kept: the parameters that the next weight update leaves as they are. Their part of it is
+            dropped.
         turns: what damped matrices keep between their turns, in place of that lead.
         in_flight: None unless a delayed update is pending. Otherwise a function that returns the
             step's Held, and may be called once the step's background work has ended.
@@ -122,6 +123,7 @@ class ParameterSet:
             self.node = NodePart(within, self.table, engine_buckets, has_copies)
         self.comm, self._within = Communicator(between, self.table.device), within
         self.withheld: set[int] = set()
+        self.kept: set[int] = set()
         self.turns = Turns(self.table.device)
         # scale_quantization_error() cannot reach the error of a delayed step in flight. Its factor
         # waits here, by parameter group, and scales what that step adds to held master weights.
@@ -158,7 +160,9 @@ class ParameterSet:
         if not self.started:
             return
         if deliver and self.in_flight is not None and not self.engine.core.awaits_pieces:
-            self._apply_changes(self.in_flight())
+            self._whole = self.table.weights()
+            with self._keeping():
+                self._apply_changes(self.in_flight())
         self.engine.core.interrupt()
         if self._whole:
             self.table.write_back(self._whole, after_step=True)
@@ -200,11 +204,14 @@ class ParameterSet:
         and a further divisor of its gradients."""
         self._shares, self._divisor = shares, self._own_divisor * divisor
 
-    def begin(self, max_norm: float, scale: torch.Tensor | None) -> None:
-        """Begins a step of an engine with buckets. `scale` is the loss scale, if any."""
+    def begin(
+        self, max_norm: float, scale: torch.Tensor | None, overflow: torch.Tensor | None
+    ) -> None:
+        """Begins a step of an engine with buckets. `scale` is the loss scale, if any. If the flag
+        `overflow` is set, the engine drops the gradients as it does non-finite ones."""
         self.engine.set_max_norm(max_norm)
         self.engine.set_shares(self._shares)
-        self._set_divisor(scale)
+        self._set_divisor(scale, overflow)
 
     def firsts(self) -> set[int]:
         """Returns the index of each bucket's first parameter. A bucket is sent once that parameter
@@ -233,18 +240,20 @@ class ParameterSet:
         self.gradients, used = self.table.gradients()
         return used
 
-    def set_arguments(self, groups: Sequence[Settings], scale: torch.Tensor | None) -> None:
-        """Passes each parameter's hyperparameters to the engine. Without buckets, it also sees to
-        it that the gradients are divided by the loss scale `scale`."""
+    def set_arguments(
+        self, groups: Sequence[Settings], scale: torch.Tensor | None, overflow: torch.Tensor | None
+    ) -> None:
+        """Passes each parameter's hyperparameters to the engine. Without buckets, it also applies
+        `scale` and `overflow`, which begin() describes."""
         engine = self.engine
         if not engine.buckets:
             engine.set_shares(self._shares)
         # Let the engine unscale float16 gradients, because dividing them in place would underflow.
         if self.table.dtype == torch.float16 and not engine.buckets:
-            self._set_divisor(scale)
+            self._set_divisor(scale, overflow)
         elif not engine.buckets:
-            if self._divisor != 1 or self._has_divided:
-                self._set_divisor(None)
+            if self._divisor != 1 or self._has_divided or overflow is not None:
+                self._set_divisor(None, overflow)
             if scale is not None and (scaled := _distinct(self.gradients)):
                 internals.foreach_div_(scaled, scale.reshape(()))
         rows = [array("f", group[:5]).tobytes() for group in groups]
@@ -286,10 +295,11 @@ class ParameterSet:
 
     def update(self, held: Held, wait_for_masks: bool) -> None:
         engine = self.engine
-        self._thaw(held, engine.nonfinite)
-        with self._holding(held):
-            engine.core.update(engine.stream())
-        self._apply_deferred(held, engine.nonfinite)
+        with self._keeping():
+            self._thaw(held, engine.nonfinite)
+            with self._holding(held):
+                engine.core.update(engine.stream())
+            self._apply_deferred(held, engine.nonfinite)
         if not engine.buckets:
             if wait_for_masks:
                 engine.core.wait_for_masks(engine.stream())
@@ -315,22 +325,26 @@ class ParameterSet:
         if self.in_flight is None:
             return
         held = self.in_flight()
-        self._apply_changes(held)
-        self._thaw(held, nonfinite)
-        self._apply_deferred(held, nonfinite)
+        self._whole = self.table.weights()
+        with self._keeping():
+            self._apply_changes(held)
+            self._thaw(held, nonfinite)
+            self._apply_deferred(held, nonfinite)
         self._count_bytes()
         self._write_weights()
 
     def forget(self, i: int) -> None:
-        """Resets all that parameter `i` has from earlier steps, except its damping basis. A matrix
-        that trains in turns also keeps its pending updates and its boost; see Turns."""
+        """Resets all that parameter `i` has from earlier steps, except its damping basis, and
+        cancels its delayed update. A matrix that trains in turns keeps its pending updates and its
+        boost; see Turns."""
         engine = self.engine
         cleared = [engine.first_moment, engine.second_moment]
         weights = self.table.weight(i) if self.is_damped(i) else None
         if weights is None or not self.turns.survives_reset(i, elements(weights)[self._synced[i]]):
             cleared += [engine.ages, engine.weight_residual]
             self.withheld.discard(i)
-            self._drop_deferred(i)
+            self.turns.deferred.pop(i, None)
+            self.kept.update(() if self.in_flight is None else (i,))
             self.clear_residual(i)
             engine.core.restart_boosts(*self._offsets[i : i + 2], engine.stream())
         for state, _ in self._owned(i):
@@ -361,12 +375,6 @@ class ParameterSet:
     def clear_residual(self, i: int) -> None:
         self.engine.clear_residual(slice(self._offsets[i], self._offsets[i + 1]))
 
-    def remove_gradient(self, i: int) -> None:
-        """Discards the gradients of parameter `i`, along with its error-feedback residual. The
-        current step must not have sent anything yet."""
-        self.clear_residual(i)
-        self.engine.core.forget_observed(*self._offsets[i : i + 2], self.engine.stream())
-
     def synced(self, i: int) -> slice:
         """Returns the range of parameter `i`, in memory order, that this rank's engine syncs."""
         return self._synced[i]
@@ -391,7 +399,6 @@ class ParameterSet:
         return parts
 
     def _apply_changes(self, held: Held) -> None:
-        self._whole = self.table.weights()
         with self._holding(held):
             self.engine.core.deliver([w.data_ptr() for w in self._whole], self.engine.stream())
         self.in_flight = None
@@ -415,12 +422,18 @@ class ParameterSet:
             for i in thawed:
                 self._weights(i).add_(self.turns.deferred.pop(i))
 
-    def _drop_deferred(self, i: int) -> None:
-        """Discards a matrix's deferred updates, and the one that the step in flight would add."""
-        self.turns.deferred.pop(i, None)
-        if self.in_flight is not None and self.is_damped(i):
-            frozen, still = self.in_flight()
-            self.in_flight = partial(Held, [j for j in frozen if j != i], still)
+    @contextmanager
+    def _keeping(self) -> Iterator[None]:
+        """Drops all that the block adds to the `kept` parameters, and then empties that set."""
+        before, self.kept = {i: self._weights(i).clone() for i in self.kept}, set()
+        try:
+            yield
+        finally:
+            for i, old in before.items():
+                self._weights(i).copy_(old)
+                self.turns.deferred.pop(i, None)
+                for state, _ in self._owned(i):
+                    self.engine.weight_residual[state] = 0
 
     @contextmanager
     def _holding(self, held: Held) -> Iterator[None]:
@@ -466,9 +479,11 @@ class ParameterSet:
         self.table.write_back(self._whole, after_step=True)
         self._whole = []
 
-    def _set_divisor(self, scale: torch.Tensor | None) -> None:
+    def _set_divisor(self, scale: torch.Tensor | None, overflow: torch.Tensor | None) -> None:
         self.engine.divisor[:] = self._divisor if scale is None else scale * self._divisor
-        self._has_divided = self._divisor != 1
+        if overflow is not None:  # No gradient is finite after a division by 0.
+            self.engine.divisor.masked_fill_(overflow, 0)
+        self._has_divided = self._divisor != 1 or overflow is not None
 
     def _owned(self, i: int) -> list[tuple[slice, slice]]:
         """Like pieces(), except that the second slice of each pair indexes _weights(i)."""

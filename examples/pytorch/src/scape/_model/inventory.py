@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 from .parallel import describe
-from .parameters import Parameter, mark_shared, separate, trained
+from .parameters import Parameter, mark_shared, named_entries, separate, trained
 from .plain_sharding import PlainSharding
 from .rank_local import RankLocal
 from .selection import named_tensors
@@ -23,8 +23,8 @@ class ModelInventory:
         entries: the trained parameters in the groups, including duplicates.
         synced: the entries that are synced between replicas, without duplicates.
         local: the rank-local entries, without duplicates.
-        others: the model's other tensors that all ranks share, by name. Those on the meta device
-            have no values to share, and are left out.
+        others: the other tensors of the model and the groups that all ranks share, by name. Those
+            on the meta device have no values to share, and are left out.
     """
 
     def __init__(
@@ -41,7 +41,8 @@ class ModelInventory:
         self.entries = trained(groups, rank_local.model, chosen)
         tensors = [p.tensor for p in self.entries]
         rank_local.note_replicas(tensors, replicas)
-        own = rank_local.tensors(tensors)
+        listed = [(name, p) for name, p, _ in named_entries(groups, rank_local.model)]
+        own = rank_local.tensors([p for _, p in listed])
         self.synced, self.local = separate(self.entries, own)
         declared.mark(self.synced, self.local)
         if both := [p.name for p in self.entries if p.tensor in elsewhere]:
@@ -49,7 +50,7 @@ class ModelInventory:
         known, self.others = {*tensors, *own, *elsewhere}, {}
         self.device = tensors[0].device
         self._on_meta: list[str] = []
-        for name, tensor in named_tensors(rank_local.model):
+        for name, tensor in (*named_tensors(rank_local.model), *listed):
             if tensor in known:
                 continue
             known.add(tensor)

@@ -52,17 +52,19 @@ class Choices(NamedTuple):
     """What a recipe has decided; see recipe.py.
 
     Attributes:
-        names: the options whose values it has chosen.
+        names: the options that the script has left to the recipe, or to a checkpoint.
         left_off: the parts that it has left off, each with the reason.
         is_default: whether it applies although the script has named no recipe.
         warm_up_share: unless it is 0, the sparsity warm-up is this fraction of the run, and follows
             the run's length.
+        inherited: the recipe of the run that this one continues, whose learning rate it has.
     """
 
     names: frozenset[str] = frozenset()
     left_off: tuple[tuple[str, str], ...] = ()
     is_default: bool = False
     warm_up_share: float = 0
+    inherited: str | None = None
 
 
 @dataclass(frozen=True)
@@ -136,7 +138,7 @@ class Options(EngineOptions):
         return Options(**{f.name: given[f.name] for f in fields(Options)})
 
     def has_chosen(self, name: str) -> bool:
-        """Whether the value of this option is the recipe's choice."""
+        """Whether the script has left this option to the recipe, or to a checkpoint."""
         return name in self.choices.names
 
     @property

@@ -3,7 +3,7 @@
 
 A recipe chooses only the options that the script has not passed, and `Options.choices` remembers
 which. Those may change later: a part is left off once it proves impossible, and a run that resumes
-gets its own settings back (see _state/saved_settings.py).
+gets its own settings back, with or without a recipe (see _state/saved_settings.py).
 
 A script that passes none of `recipe`, `damping` and `ramp_steps` gets the default: the recipe
 None, which has the recommended damping and sparsity warm-up, and nothing else.
@@ -18,16 +18,17 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from .. import _core
-from .options import Choices, NotGiven, Options, engine_buckets
+from .options import Choices, NotGiven, Options
 
 # Each part that a recipe may leave off, with its value in Options then.
 _OFF: dict[str, Any] = {
     "damping": 0,
     "ramp_steps": -1,
     "delay": 0,
-    "overlap_backward": False,
     "transport": None,
 }
+# Each recipe's learning rate, as a multiple of dense AdamW's.
+RATE_FACTORS = {"recommended": 1, "slow_links": 2}
 # The sparsity warm-up of an undamped run, as docs/recipe.md recommends it.
 _UNDAMPED_SHARE, _UNDAMPED_POWER = 0.75, 0.5
 
@@ -57,7 +58,7 @@ def values_of(name: object) -> dict[str, Any]:
     if not isinstance(name, str) or name not in recipes:
         kind = ValueError if isinstance(name, str) else TypeError
         raise kind(f"recipe is {name!r}, expected {', '.join(map(repr, recipes))} or None")
-    return {**recipes[name], "overlap_backward": True, "transport": "host"}
+    return {**recipes[name], "transport": "host"}
 
 
 def options_of(arguments: Mapping[str, Any], rule: str, gradient_name: str) -> Options:
@@ -80,7 +81,11 @@ def options_of(arguments: Mapping[str, Any], rule: str, gradient_name: str) -> O
     left_off = {k: why for k, why in {**obstacles, **preset.obstacles}.items() if k in values}
     values = {k: v for k, v in values.items() if k not in left_off}
     options = Options.of({**arguments, **values, "recipe": preset.name}, rule, gradient_name)
-    choices = Choices(frozenset(values.keys() - asked), (*left_off.items(),), is_default, share)
+    unset = {name for name in values_of("recommended") if not _is_given(name, arguments)}
+    impossible = {"delay"} if arguments["lag"] != 1 else set()
+    choices = Choices(
+        frozenset(unset - asked - impossible), (*left_off.items(),), is_default, share
+    )
     return replace(options, choices=choices)
 
 
@@ -133,9 +138,6 @@ def without(options: Options, obstacles: Obstacles) -> Options:
         changes = {part: _OFF[part], "choices": choices}
         if part == "delay":
             changes["delay_start"] = -1
-        if part == "overlap_backward":
-            buckets, has_own_buffer = options.buckets, options.gradient_name != "grad"
-            changes["buckets"] = engine_buckets(buckets, False, vars(options), has_own_buffer)
         options = replace(options, **changes)
     return options
 
@@ -155,6 +157,7 @@ def notices(options: Options) -> list[str]:
 def describe(options: Options) -> str:
     """Returns the settings in effect, as keyword arguments."""
     shown = {name: getattr(options, name) for name in ("recipe", *values_of("recommended"))}
+    shown["overlap_backward"] = options.overlap_backward
     shown["ramp_steps"] = max(options.ramp_steps, 0)
     if options.delay_start >= 0:
         shown["delay_start"] = options.delay_start
@@ -174,10 +177,6 @@ def _obstacles_in(arguments: Mapping[str, Any]) -> dict[str, str]:
         found["ramp_steps"] = found["delay"] = "damping is 0"
     if (lag := arguments["lag"]) != 1:
         found["delay"] = f"lag is {lag}"
-    if lag == 0:
-        found["overlap_backward"] = "lag is 0"
-    if arguments["pipeline_group"] is not None:
-        found["overlap_backward"] = "a pipeline's schedule runs several backward passes in a step"
     if not dist.is_gloo_available():
         found["transport"] = "torch was built without gloo"
     return found

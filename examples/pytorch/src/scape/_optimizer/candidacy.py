@@ -76,7 +76,7 @@ def shared_facts(trainings: Sequence[Training]) -> dict[str, Any]:
 def _own_facts(training: Training) -> dict[str, Any]:
     facts = training.option_facts()
     # A newcomer's recipe yields to the settings that the run has.
-    facts.update(dict.fromkeys(kept_names(training.options), "left to the recipe"))
+    facts.update(dict.fromkeys(kept_names(training.options), "the default"))
     facts["the number of replicas per node"] = training.node_size
     facts["the number of parameter groups"] = len(training.optimizer.param_groups)
     facts["the place within its replica"] = training.replica.parts.position()

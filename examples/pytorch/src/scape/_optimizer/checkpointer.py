@@ -98,7 +98,6 @@ class Checkpointer:
     def _parts_to_save(self) -> dict[str, Any]:
         if not self._replica.interrupted:
             try:
-                self._training.end_emptied_step()
                 self._replica.settle("state_dict()")
                 self._training.follow_changes()
                 own = dict if self._replica.replicas.size == 1 else Part
@@ -113,8 +112,6 @@ class Checkpointer:
 
     def load_state_dict(self, state_dict: Any, inherited: Callable[[Any], None]) -> None:
         training = self._training
-        # Keep the weights as they are, because the script may have loaded them already.
-        training.end_emptied_step(keep_weights=True)
         replica = training.settle("load_state_dict()")
         group = replica.replicas.group
         if not isinstance(state_dict, list) and rank_files.is_index(state_dict):
@@ -125,27 +122,34 @@ class Checkpointer:
         chosen = self._trained_in(states)
         differs = chosen != tensors_with_state(training)
         expect_agreement([group], {"whether the state trains other parameters": differs})
-        options, changes = self._options_for(states, chosen)
+        options, changes, factor = self._options_for(states, chosen)
         with training_only(training, chosen, options) if differs or changes else nullcontext():
-            self._restore(*self._validate(states if is_list else states[0], inherited))
+            self._restore(*self._validate(states if is_list else states[0], inherited, factor))
         if not (differs or changes):
             training.options = options  # Only its `choices` can differ.
         if changes:
             training.announce(f"the run continues with the settings of its checkpoint: {changes}")
+        if factor != 1:
+            training.announce(
+                f"the recipe {options.recipe!r} takes {factor:g} times the saved rate"
+            )
 
-    def _options_for(self, states: list[Any], chosen: set[torch.Tensor]) -> tuple[Options, str]:
-        """Collective. Returns the options to continue with, and a list of those that change."""
+    def _options_for(
+        self, states: list[Any], chosen: set[torch.Tensor]
+    ) -> tuple[Options, str, float]:
+        """Collective. Returns the options to continue with, a list of those that change, and the
+        factor for the saved learning rates."""
         training, replica = self._training, self._replica
-        options, error = training.options, None
+        options, factor, error = training.options, 1.0, None
         try:
-            options = saved_settings.resumed(options, states, replica, training.run_length)
+            options, factor = saved_settings.resumed(options, states, replica, training.run_length)
             options = fit_default(options, training.optimizer.param_groups, chosen)
         except Exception as e:  # Catch every error, so that the other ranks learn of it.
             error = e
         changes = saved_settings.differences(training.options, options)
         facts = {"whether the state has other settings": bool(changes)}
         expect_agreement([replica.replicas.group, *replica.parts.groups], facts, error)
-        return options, changes
+        return options, changes, factor
 
     def _trained_in(self, states: list[Any]) -> set[torch.Tensor]:
         """Returns the parameters to train after loading the state. One that was frozen at the save
@@ -164,7 +168,7 @@ class Checkpointer:
         return kept.union(p for p, name in names.items() if name in missing) or present
 
     def _validate(
-        self, state_dict: Any, inherited: Callable[[Any], None]
+        self, state_dict: Any, inherited: Callable[[Any], None], rate_factor: float
     ) -> tuple[SavedState | AdamWState, list[dict[str, Any]]]:
         """Collective. Reads and validates a state without changing the optimizer. Returns the
         state, and the options of its parameter groups."""
@@ -180,6 +184,7 @@ class Checkpointer:
             loaded = [{**old, **new} for old, new in zip(groups, optimizer.param_groups)]
             for group in loaded:
                 settings_of(group, options.density)
+                saved_settings.scale_rate(group, rate_factor, options.recipe)
             facts["the state"] = "AdamW's" if isinstance(saved, AdamWState) else "scape's"
             facts["whether the state is of a failed step"] = isinstance(saved, FailedState)
             facts["the step of the state"] = saved.step
@@ -249,17 +254,8 @@ class Checkpointer:
                 )
         return groups if len(given) == len(own) == len(present) else given
 
-    def _warn_of_replaced_weights(self) -> None:
-        replica = self._replica
-        if replica.in_flight and not replica.interrupted and replica.edits.finds_replaced():
-            replica.audit.warn(
-                "this state has a delayed step for weights that the model no longer has; load "
-                "it with those, or call deliver() on all ranks before saving"
-            )
-
     def _own_parts(self) -> dict[str, Any]:
         training = self._training
-        self._warn_of_replaced_weights()
         means = self._replica.saved.residual_means if training.options.save_mean_residual else None
         groups = training.optimizer.param_groups
         present = tensors_with_state(training)

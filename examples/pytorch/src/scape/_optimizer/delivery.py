@@ -1,38 +1,57 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Implements deliver(), which applies the delayed step in flight."""
+"""Implements deliver(), which applies the delayed step in flight.
+
+The script cannot repeat its edits after a run's last update. So one rule holds for deliver() and
+flush(): a tensor that the script has written to since the last step stays as it is.
+"""
 
 from __future__ import annotations
 
 import torch
 
+from .._comm.collectives import maximum_over
 from .._step.life_cycle import Status
 from .._step.worker import expect_no_capture
+from .._watch.weight_sample import Slot
 from .training import Training, on_own_device
+
+
+def edited_tensors(training: Training) -> list[Slot]:
+    """Collective. Returns the tensors that a script has written to since the last step, on any
+    replica. Waits for the device."""
+    replica, watch = training.replica, training.replica.edits.weights
+    flags = watch.edited().to(replica.replicas.carrier, torch.uint8)
+    # Under Join, the ranks get here at different times, and Join's end makes their weights equal.
+    if (training.leader or training).attendance is None:
+        maximum_over(replica.replicas.group, flags)
+    return [slot for slot, is_edited in zip(watch.slots, flags.tolist()) if is_edited]
+
+
+def keep(slots: list[Slot]) -> None:
+    """Makes the next weight update leave these tensors as they are."""
+    for parameter_set, i in slots:
+        parameter_set.kept.add(i)
 
 
 @torch.no_grad()  # type: ignore[untyped-decorator]
 @on_own_device
-def deliver(training: Training) -> None:
-    """Collective. It includes the optimizers of `also_steps`."""
+def deliver(training: Training, keeps_all: bool = False) -> None:
+    """Collective. It includes the optimizers of `also_steps`. With `keeps_all`, the step ends
+    without changing any weight."""
     if training.replica.status is Status.LEFT:
         return
     training.replica.expect_working()
     pending = [each for each in (training, *training.followers) if each.replica.in_flight]
     for each in pending:
         expect_no_capture(training.device)
-        each.replica.settle(None if each.replica.is_emptied else "deliver()")
-        each.follow_groups()
+        each.settle("deliver()")
         for parameter_set in each.replica.parameter_sets:
             parameter_set.table.expect_unchanged()
-    changed = [each for each in pending if not each.replica.edits.finds_replaced()]
-    for each in changed:
-        each.step_hooks.before_update(each.parameters)
-    for replica in (each.replica for each in pending):
-        replica.notice_edits(is_last=True)
+    for each in pending:
+        replica = each.replica
+        kept = replica.edits.weights.slots if keeps_all else edited_tensors(each)
+        keep(kept)
         replica.deliver()
-        replica.edits.after_step()
-        replica.edits.warn()
+        replica.edits.after_delivery(kept)
     if pending:
         training.replica.end_call()
-    for each in changed:
-        each.step_hooks.repeat(each.optimizer, each.replica.audit)

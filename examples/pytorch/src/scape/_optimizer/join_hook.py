@@ -14,7 +14,7 @@ from .._comm.hashes import hashes_of
 from .._model.parameters import local
 from .._model.storage import absence
 from .._torch import internals
-from . import join, recipe_parts
+from . import join
 from .delivery import deliver
 from .training import Training, on_own_device
 
@@ -28,13 +28,11 @@ class Hook(JoinHook):  # type: ignore[misc]
                 "scape: Join cannot take the steps of a second optimizer; do not call "
                 "average_gradients(), and with also_steps give Join only the first optimizer"
             )
-        if not divides_by_all:
-            if not recipe_parts.can_leave_off(training, "overlap_backward"):
-                raise ValueError(
-                    "scape: overlap_backward scales gradients before the active ranks are known, "
-                    "so it needs divide_by_initial_world_size=True"
-                )
-            recipe_parts.leave_off(training, "overlap_backward", "Join divides by the active ranks")
+        if training.options.overlap_backward and not divides_by_all:
+            raise ValueError(
+                "scape: overlap_backward scales gradients before the active ranks are known, so it "
+                "needs divide_by_initial_world_size=True"
+            )
         self._training, self._schedulers = training, join.schedulers_of(scheduler)
         self._every = training, *training.followers
         self._attendance = training.attendance or join.Attendance(training.replica.replicas)
@@ -46,6 +44,7 @@ class Hook(JoinHook):  # type: ignore[misc]
         with self._attendance.absent([p.tensor for each in self._every for p in each.parameters]):
             for each in self._every:
                 each.send_no_gradients()
+                each.replica.audit.has_run_out = True
             self._training.optimizer.step()
 
     @on_own_device
@@ -53,19 +52,8 @@ class Hook(JoinHook):  # type: ignore[misc]
         if self._attendance.end([each.replica for each in self._every], self._schedulers):
             deliver(self._training)
         for each in self._every:
-            _begin_alike(each)
+            each.replica.audit.has_run_out = False
             _equalize(each, is_last_joiner)
-
-
-def _begin_alike(training: Training) -> None:
-    """Collective. With overlap_backward, the last rank may have run passes after its last step. The
-    others then begin that step too, so that all can save or flush after zero_grad()."""
-    replica = training.replica
-    if training.hooks is None or replica.queue is None:
-        return
-    if any(replica.replicas.gather_objects(replica.in_step)) and not replica.in_step:
-        replica.begin(training.settings(), training.max_norm(), None)
-        replica.queue.reopen("the end of Join")
 
 
 def _shared_tensors(training: Training) -> dict[str, torch.Tensor]:

@@ -39,15 +39,15 @@ class LaterPasses:
         weakref.finalize(self, _remove, self._handles, self._hooks)
         _name_late_passes(self._hooks, LATE_PASS)
         self._taken = self._gradients_taken()
-        # The hooks of overlap_backward count the gradients that they take.
-        self._watch(tensor for tensor in self._tensors() if id(tensor) not in consumer_of)
+        # Within a step, the hooks of overlap_backward count the gradients that they take.
+        in_step = any(each.replica.in_step for each in self._trainings)
+        self._watch(t for t in self._tensors() if not (in_step and id(t) in consumer_of))
 
     def note_discarded(self) -> None:
         """Call it after the optimizer's zero_grad()."""
         if self._is_current() and not self._is_discarded:
             self._is_discarded = True
             _name_late_passes(self._hooks, None)
-            self._watch(tensor for tensor in self._tensors() if id(tensor) in consumer_of)
 
     def check(self) -> None:
         """Raises RuntimeError if the step would divide the gradients of a later pass, and warns if

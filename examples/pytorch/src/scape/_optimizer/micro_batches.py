@@ -21,7 +21,6 @@ from .._model.parameters import local
 from .._step.division import Shares, divide
 from .._step.gradient_queue import get_gradient
 from .._step.stopwatch import Mark
-from .._torch import internals
 from .._watch import loss_scale
 from .fetch_ahead import PassCounter, gradient_versions
 from .later_passes import LaterPasses
@@ -30,7 +29,7 @@ from .training import Training
 NoSync = Callable[[], AbstractContextManager[None]]
 Loop = Generator[int, None, None]
 
-# This attribute marks a gradient that a step has used, and holds its version at that time.
+# This attribute marks a gradient that a step has used, until a backward pass adds to it.
 _USED = "_scape_used"
 
 
@@ -109,20 +108,16 @@ def _checked_shares(shares: Iterable[float], replicas: int, width: int) -> list[
 
 
 def _has_gradients(training: Training) -> bool:
-    replica = training.replica
-    if replica.in_step:
-        return not replica.is_emptied
-    return next(_gradients(training), None) is not None
+    return training.replica.in_step or next(_gradients(training), None) is not None
 
 
 def _gradients(training: Training) -> Iterator[torch.Tensor]:
     return (g for p in training.parameters if (g := get_gradient(p.tensor)) is not None)
 
 
-def _writes_since_step(gradient: torch.Tensor) -> int | None:
-    """Returns None if no divided step has used the gradient."""
-    used: int | None = getattr(gradient, _USED, None)
-    return None if used is None else internals.version_of(gradient) - used
+def _unmark(tensor: torch.Tensor) -> None:
+    if (gradient := get_gradient(tensor)) is not None:
+        setattr(gradient, _USED, False)
 
 
 def _progress(training: Training) -> list[int]:
@@ -138,7 +133,8 @@ class MicroBatches:
         self._teams: tuple[object, Teams] | None = None  # with the model parts that they are for
         self._left = 0  # The number of this step's indices that the script has yet to take.
         self._has_zeroed = False  # Whether zero_grad() was called since the loop began.
-        self._zeroing_writes = {0, 1}  # These numbers of writes have left a used gradient at zero.
+        # The parameters whose gradients the script zeroes in place. They have the hook _unmark().
+        self._hooked: set[torch.Tensor] = set()
         self._later: LaterPasses | None = None
         # These two are set if the script has asked for a second index before its first pass. The
         # second has the passes that had run when the iterator ended, and the iterator's marks.
@@ -207,8 +203,8 @@ class MicroBatches:
         """Raises or warns unless the step's backward passes are those of its division."""
         was_open = self._close_loop()
         self._check_count()
-        for gradient in _gradients(self._training) if self._training.replica.shares.total else ():
-            setattr(gradient, _USED, internals.version_of(gradient))
+        for gradient in filter(torch.is_tensor, map(get_gradient, self._hooked)):
+            setattr(gradient, _USED, True)
         if self._later is not None:
             if was_open and self._has_zeroed and _has_gradients(self._training):
                 self._later.note_gradient()  # The gradients may be those of an ordinary batch.
@@ -228,13 +224,15 @@ class MicroBatches:
 
     def _has_earlier_pass(self) -> bool:
         """Whether a backward pass has left gradients since the last step. It waits for the device
-        only for new gradient tensors, and for those with more writes than zeroing has taken."""
-        for gradient in _gradients(self._training):
-            writes = _writes_since_step(gradient)
-            if writes not in self._zeroing_writes:
-                if local(gradient).to_dense().any():
-                    return True
-                self._zeroing_writes.add(writes or 0)
+        only for gradients that may have been added to."""
+        for tensor in (p.tensor for p in self._training.parameters):
+            if (gradient := get_gradient(tensor)) is None or getattr(gradient, _USED, False):
+                continue
+            if local(gradient).to_dense().any():
+                return True
+            if tensor not in self._hooked and tensor.requires_grad:
+                self._hooked.add(tensor)
+                tensor.register_post_accumulate_grad_hook(_unmark)
         return False
 
     def _close_loop(self) -> bool:

@@ -81,7 +81,6 @@ def _continue_with(training: Training, chosen: set[torch.Tensor], options: Optio
     with training_only(training, chosen, options):
         old.notice_edits()
         old.deliver()
-        old.edits.after_step()
         if training.has_state:
             carry_over(old, training.replica)
 
@@ -111,7 +110,7 @@ def training_only(
         training.optimizer.state.pop(tensor, None)
     if training.leader is not None:
         training.leader.replica.audit.ignore(chosen)
-    training.follow_recipe()
+    training.announce_recipe()
     displace_others(training.hooks, chosen - known)
     training.watch_graphs()
     training.attach(training.has_state)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Leaves off a part of a recipe that proves impossible only after the optimizer was made."""
+"""Leaves off a recipe's delay if it proves impossible only after the optimizer was made."""
 
 from __future__ import annotations
 
@@ -8,26 +8,26 @@ from .parameter_change import change_options
 from .training import Training
 
 
-def can_leave_off(training: Training, part: str) -> bool:
-    """Whether the script has asked for `part` in none of the optimizers that share the step."""
-    return all(recipe.can_do_without(each.options, part) for each in _sharing_step(training))
+def can_leave_delay_off(training: Training) -> bool:
+    """Whether the script has asked for a delay in none of the optimizers that share the step."""
+    return all(recipe.can_do_without(each.options, "delay") for each in _sharing_step(training))
 
 
-def leave_off(training: Training, part: str, why: str) -> None:
-    """Collective. Turns `part` off in all optimizers that share the step, and keeps their state."""
+def leave_delay_off(training: Training, why: str) -> None:
+    """Collective. Turns the delay off in all optimizers that share the step, and keeps their
+    state."""
     for each in _sharing_step(training):
-        options = recipe.without(each.options, {part: why})
-        if getattr(options, part) == getattr(each.options, part):
+        options = recipe.without(each.options, {"delay": why})
+        if options.delay == each.options.delay:
             each.options = options
         else:
             change_options(each, options)
 
 
 def match_followers(training: Training) -> None:
-    """Collective. Turns off in the optimizers of `also_steps` what `training` lacks."""
-    for part in ("delay", "overlap_backward") if training.followers else ():
-        if not getattr(training.options, part):
-            leave_off(training, part, "an optimizer that shares its step goes without")
+    """Collective. Turns the delay off in the optimizers of `also_steps` if `training` has none."""
+    if not training.options.delay and any(other.options.delay for other in training.followers):
+        leave_delay_off(training, "an optimizer that shares its step goes without")
 
 
 def _sharing_step(training: Training) -> list[Training]:

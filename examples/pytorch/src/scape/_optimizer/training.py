@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import wraps
@@ -32,23 +32,22 @@ from .._model.plain_sharding import PlainSharding
 from .._model.rank_local import RankLocal
 from .._regroup.admission import within_replica
 from .._regroup.lineage import Lineage, random_id
-from .._state.entries import new_entry
+from .._state.entries import expect_no_moments, new_entry
 from .._step.backward import BackwardHooks, displace_others
 from .._step.delay import TailGroups
-from .._step.drop import ADVICE, MOST_IN_A_ROW, Drop
 from .._step.gradient_queue import GradientQueue, Observer, free_gradient
 from .._step.health import Health
 from .._step.local_optimizer import LocalOptimizer
 from .._step.norm_reads import NormReads
 from .._step.replica import OwnGroups, Replica
-from .._step.step import Request, take_step
+from .._step.step import Request
 from .._step.worker import expect_no_capture
-from .._watch import loss_scale
+from .._watch import local_clipping, loss_scale
 from .._watch.audit import Audit, listed
 from .._watch.compiled_graphs import CompiledGraphs
 from .._watch.group_tracker import GroupTracker
+from .._watch.unseen_tensors import expect_unseen_equal
 from .join import Attendance
-from .step_hooks import StepHooks
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -87,6 +86,7 @@ class Training:
         has_state: false until the first step or load. Until then, rebuilding loses nothing.
         resets: how many entries a script has removed from `opt.state` since the last step.
         found_inf: the flag of a GradScaler, if the next step has to write it.
+        has_agreed: whether the ranks have shared their GradScalers' flags for the next step.
         all_scale: false if only some replicas have scape's GradScaler, which then sends nothing.
         node: identifies this rank's node across changes of ranks.
         attendance: None unless the optimizer has been in a Join on its present ranks.
@@ -108,11 +108,9 @@ class Training:
         self.options, self.rank_local, self.declared = options, rank_local, declared
         self.followers, self.all_scale = followers, True
         self._leader: Callable[[], Training | None] = lambda: None
-        # The number of consecutive steps in which dropping gradients has lost information.
-        self._costly_drops = 0
         self.run_length: int | None = None
         self._announced: set[str] = set()
-        self.health, self.step_hooks, self.norm_reads = Health(), StepHooks(), NormReads()
+        self.health, self.norm_reads = Health(), NormReads()
         self.observers: list[Observer] = []
         self.attendance: Attendance | None = None
         self.hooks: BackwardHooks | None = None
@@ -165,8 +163,7 @@ class Training:
         """Raises ValueError, on this rank only, unless `other` sends when this one does, or will
         once its recipe has left off what this one lacks."""
         ours = self.options
-        lacking = (part for part in ("delay", "overlap_backward") if not getattr(ours, part))
-        theirs = recipe.without(other.options, dict.fromkeys(lacking, ""))
+        theirs = other.options if ours.delay else recipe.without(other.options, {"delay": ""})
         if theirs.overlap_backward != ours.overlap_backward:
             raise ValueError("overlap_backward must be the same for the optimizers of also_steps")
         if first_delayed_step(theirs.for_engine()) != first_delayed_step(ours.for_engine()):
@@ -224,6 +221,8 @@ class Training:
         end_abandoned(group, device)
         self.inventory = inventory
         replicas, private, tail = Communicator(group, device), None, None
+        if self.rank_local.model is None:
+            expect_unseen_equal(replicas, inventory, self.rank_local, self.tensors_of_followers())
         if options.runs_beside_model:
             private = PrivateGroups(
                 group, size, device, options.node_pg_options, is_delayed=bool(options.delay)
@@ -246,7 +245,8 @@ class Training:
                 f"DDP's list of what to ignore has {listed(unknown)}, which is no parameter or "
                 "buffer and has no effect; rank_local also takes modules and patterns"
             )
-        self.follow_recipe()
+        local_clipping.install()
+        self.announce_recipe()
         self.watch_graphs()
         self.optimizer.state.clear()
         self.attach(has_state=False)
@@ -257,10 +257,9 @@ class Training:
         """Collective. Leaves off the recipe's parts that this replica cannot use. Raises ValueError
         if the optimizers of `also_steps` cannot do likewise."""
         options = recipe.without(self.options, HAS_RANK_LOCAL if inventory.local else {})
-        for part in "delay", "overlap_backward":
-            if not all(getattr(other.options, part) for other in self.followers):
-                options = recipe.without(options, {part: "an optimizer of also_steps goes without"})
-        if not all(within_replica(parts.groups, options.delay)):
+        if options.delay and not all(other.options.delay for other in self.followers):
+            options = recipe.without(options, {"delay": "an optimizer of also_steps goes without"})
+        if len({*within_replica(parts.groups, options.delay)}) > 1:
             options = recipe.without(options, {"delay": "another part of the model goes without"})
         self.options, error = options, None
         try:
@@ -270,11 +269,8 @@ class Training:
             error = e
         expect_agreement([group] if self.followers else [], {}, error)
 
-    def follow_recipe(self) -> None:
+    def announce_recipe(self) -> None:
         """Call it after the recipe may have left a part off."""
-        if self.hooks is not None and not self.options.overlap_backward:
-            self.hooks.remove()
-            self.hooks = None
         for text in recipe.notices(self.options):
             self.announce(text)
 
@@ -399,6 +395,7 @@ class Training:
         the entries hold nothing, but removing one resets the parameter."""
         self.has_state, self.resets, state = has_state, 0, self.optimizer.state
         self.found_inf: torch.Tensor | None = None
+        self.has_agreed = False
         state.update({p.tensor: new_entry() for p in self.parameters if not state.get(p.tensor)})
         if self.hooks is not None and self.replica.queue is not None and not self.hooks.displaced:
             self.hooks.watch(self.replica.queue)
@@ -419,6 +416,7 @@ class Training:
         """Like follow_groups(), and resets the parameters whose entries have left `opt.state`."""
         self.follow_groups()
         replica, state = self.replica, self.optimizer.state
+        expect_no_moments(state)
         for tensor in self.tracker.new_tensors():
             state[tensor] = new_entry()
         for parameter_set in replica.parameter_sets:
@@ -439,7 +437,6 @@ class Training:
         """Waits for background work and adopts the script's changes, before the operation that
         `call` names. Raises unless the replica is running and between steps."""
         self.replica.expect_working()
-        self.end_emptied_step()
         self.replica.settle(call)
         self.follow_changes()
         return self.replica
@@ -448,7 +445,6 @@ class Training:
     def set_ramp_steps(self, steps: int) -> None:
         """Collective. Sets the sparsity warm-up's length, and keeps the state and step count."""
         if steps != self.options.ramp_steps:
-            self.end_emptied_step()
             self.replica.set_ramp_steps(steps)
             self.options = replace(self.options, ramp_steps=steps)
 
@@ -495,6 +491,8 @@ class Training:
         Returns None if the hook should not take the gradient."""
         if (optimizer := self.optimizer) is None or self.replica.interrupted:
             return None
+        if loss_scale.is_scaled():
+            return None  # A GradScaler may skip this batch, which must then not be in the residual.
         if self.replica.repeats:
             free_gradient(tensor)
             return None
@@ -510,7 +508,7 @@ class Training:
         if not self.may_begin_step():
             free_gradient(tensor)
             return None
-        self.replica.begin(self.settings(), self.max_norm(), loss_scale.current())
+        self.replica.begin(self.settings(), self.max_norm())
         self.has_state = True
         return self.replica.queue
 
@@ -567,6 +565,8 @@ class Training:
         self.replica.expect_working()
         expect_no_capture(self.device)
         self.follow_changes()
+        if self.replica.replicas.size > 1:
+            local_clipping.expect_unclipped(self._averaged_tensors())
         settings = [group._replace(lr=group.lr * lr_scale) for group in self.settings()]
         self._warn_of_ignored_options()
         self._warn_of_early_delay()
@@ -583,47 +583,31 @@ class Training:
                 )
             self.hooks.end_passes()
             queue.expect_usable()
-            if scaled and queue.in_step and queue.scale is None:
+            if scaled and queue.in_step:
                 raise RuntimeError(
-                    "scape: overlap_backward needs the loss scale during the backward pass; use "
-                    "scape.GradScaler, and call backward() on what its scale() returns"
+                    "scape: overlap_backward has taken gradients whose loss scale it did not know; "
+                    "use scape.GradScaler, and call backward() only on what its scale() returns"
                 )
             self.hooks.watch(queue)
         self.has_state, self.health.is_scaled = True, scaled
         return Request(self.replica, settings, self.resets, self.health)
 
+    def _averaged_tensors(self) -> Iterator[torch.Tensor]:
+        """Yields the parameters whose gradients a step averages over the replicas."""
+        yield from (p.tensor for p in self.inventory.synced if p.listed)
+        for second in self.replica.second:
+            yield from {*second.parameters()} - self.rank_local.tensors(second.parameters())
+
     def before_step(self, settings: Sequence[Settings]) -> bool:
         """Call it with the hyperparameters that a step will use, unless it is a flush. Returns
         whether the step has to apply its own weight update in spite of a delay."""
         replica = self.replica
-        self.norm_reads.before_step(replica)
+        self.norm_reads.before_step()
         sets = replica.parameter_sets
         follows_jump = replica.schedule.follow_rates(settings, sets, replica.wait_for_engines)
         return follows_jump and self.options.damping > 0
 
     # Ending a step
-
-    @torch.no_grad()  # type: ignore[untyped-decorator]
-    def end_emptied_step(self, keep_weights: bool = False) -> None:
-        """If zero_grad() has dropped all gradients of the current step, ends that step as skipped,
-        so that an operation such as state_dict() can follow. The call is then collective.
-
-        Like any step, this applies a pending delayed update. `keep_weights` restores the weights
-        afterwards.
-        """
-        first = self.leader or self
-        every = [first, *first.followers]
-        begun = [each.replica for each in every if each.replica.in_step]
-        if begun and all(replica.is_emptied for replica in begun):
-            requests = [each.request_step(scaled=False, lr_scale=1) for each in every]
-            for queue in filter(None, (replica.queue for replica in begun)):
-                queue.reopen("zero_grad()", void=True)
-            moving = (p for each in every if each.replica.in_flight for p in each.parameters)
-            weights = [local(p.tensor) for p in moving if keep_weights]
-            before = [weight.to("cpu", copy=True) for weight in weights]
-            take_step(requests, self.max_norm(), None, flush=False)
-            for weight, old in zip(weights, before):
-                weight.copy_(old)
 
     def announce_end_of_warm_up(self) -> None:
         """Call it after each step."""
@@ -633,20 +617,3 @@ class Training:
                 f"the sparsity warm-up has ended after {steps} steps; later steps send less, so "
                 "measure the speed from here on"
             )
-
-    def account_for(self, drop: Drop | None) -> None:
-        """Warns or raises if dropping gradients has lost information. Call it after each step, when
-        raising leaves no other rank waiting for this one."""
-        cost = drop and drop.cost(self.is_lossless())
-        self._costly_drops = self._costly_drops + 1 if cost else 0
-        if drop is None or cost is None or (queue := self.replica.queue) is None:
-            return
-        text = f"{drop.cause}. With overlap_backward, {cost}"
-        if drop.is_void and not drop.is_whole and queue.failed_pass is None:
-            raise RuntimeError(f"scape: {text}: part of a sent step cannot be dropped. {ADVICE}")
-        if self._costly_drops >= MOST_IN_A_ROW:
-            raise RuntimeError(
-                f"scape: {text}. Gradients cannot be dropped in every step, as they were in the "
-                f"last {self._costly_drops}. {ADVICE}"
-            )
-        self.replica.audit.warn(f"{text}. If that happens often, leave the overlap off", cost)

@@ -3,8 +3,8 @@
 
 from __future__ import annotations
 
-import warnings
 from collections import OrderedDict
+from collections.abc import Container, Mapping
 from typing import Any, NoReturn
 
 from .format import KEY
@@ -14,6 +14,19 @@ _WAY_OUT = (
     "opt.state.pop(p) on all ranks. To read them, call opt.deliver() and opt.adamw_state_dict() "
     "on all ranks. An edited result loads with opt.load_state_dict(), which restarts the warm-up"
 )
+
+
+def _refuse_moments(keys: Container[str]) -> None:
+    for key in "exp_avg", "exp_avg_sq":
+        if key in keys:
+            raise RuntimeError(f"scape: '{key}' cannot be set in opt.state, because {_WAY_OUT}")
+
+
+def expect_no_moments(state: Mapping[Any, Any]) -> None:
+    """Raises RuntimeError if a script has put moments into `opt.state`, as in a new entry."""
+    for entry in state.values():
+        if isinstance(entry, dict) and len(entry) > (KEY in entry):
+            _refuse_moments(entry)
 
 
 class _NoMoments(KeyError):
@@ -30,9 +43,7 @@ class StateEntry(dict[str, Any]):
         raise KeyError(key)
 
     def __setitem__(self, key: str, value: Any) -> None:
-        if key in ("exp_avg", "exp_avg_sq"):
-            text = f"scape: setting '{key}' in opt.state has no effect, because {_WAY_OUT}"
-            warnings.warn(text, stacklevel=2)
+        _refuse_moments([key])
         super().__setitem__(key, value)
 
     def __reduce__(self) -> tuple[Any, ...]:

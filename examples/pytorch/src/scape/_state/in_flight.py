@@ -23,7 +23,10 @@ def delay_notes(replica: Replica) -> dict[str, Any]:
     """
     notes: dict[str, Any] = {}
     if replica.in_flight and not replica.interrupted:
-        notes["in_flight"] = [each.in_flight() for each in replica.parameter_sets if each.in_flight]
+        sets = replica.parameter_sets
+        notes["in_flight"] = [each.in_flight() for each in sets if each.in_flight]
+        if any(each.kept for each in sets):
+            notes["cancelled"] = [sorted(each.kept) for each in sets]
     if (delay := replica.delay) is not None:
         delay.note_accounted_for()
         notes["outcomes"] = [delay.sent.tolist(), delay.delivered.tolist()]
@@ -39,13 +42,15 @@ def restore_delay(
     that set.
     """
     for b, parameter_set in enumerate(replica.parameter_sets):
-        parameter_set.in_flight = None
+        parameter_set.in_flight, parameter_set.kept = None, set()
         if "in_flight" in notes:
             saved_set, indices = matches[b]
             here = {j: i for i, j in enumerate(indices)}
             held = notes["in_flight"][saved_set]
             lists = (sorted(here[j] for j in saved if j in here) for saved in held)
             parameter_set.in_flight = partial(Held, *lists)
+            cancelled = notes["cancelled"][saved_set] if "cancelled" in notes else ()
+            parameter_set.kept = {here[j] for j in cancelled if j in here}
     if (delay := replica.delay) is not None:
         delay.note_accounted_for()
         sent, delivered = notes.get("outcomes", (0, 0))

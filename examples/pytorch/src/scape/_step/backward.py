@@ -13,7 +13,6 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from .._comm.communicator import PeerError
-from .._comm.error_text import without_prefix
 from .._model.parallel import is_distributed
 from .._model.parameters import Parameter
 from .._torch import internals
@@ -67,10 +66,8 @@ class BackwardHooks:
         # The result of reentrant.suspects() for each earlier pass.
         self._graphs: set[frozenset[tuple[str, int]]] = set()
         self._reentrant = False  # whether some pass ran a nested one
-        self._may_repeat = False  # whether the last pass has failed
         # The state of the current pass.
         self._counts: dict[int, int] = {}
-        self._loss: torch.Tensor | None = None
         self._pending: Counter[str] = Counter()
         self._sends_early = False
         self._tasks: set[int] = set()
@@ -101,7 +98,7 @@ class BackwardHooks:
         """Resets the per-pass state before a step. A backward pass that is still open must have
         failed without torch_guards noticing, so it is recorded as failed."""
         if self._tasks and self._queue is not None and current_graph_task() < 0:
-            self._note_failure(self._queue, "a backward pass ended early")
+            self._queue.note_failed_pass()
         self._forget_pass()
 
     def displace(self) -> None:
@@ -132,15 +129,6 @@ class BackwardHooks:
         if self._queue is not None:
             self._queue.clear(key, to_none, call)
 
-    def on_missed(self) -> None:
-        if self._queue is not None:
-            self._queue.two_passes.note_read()
-
-    def on_replaced(self, key: int) -> None:
-        # If the parameter's gradient is already final, step() rejects the assignment instead.
-        if self._queue is not None and self._queue.has_part_of(key):
-            self._queue.clear(key, to_none=False, call="an assignment to grad")
-
     def register_before_own(self, key: int, register: Callable[[], Any]) -> Any:
         """Calls `register` to add a script's gradient hook, and moves scape's hook after it. The
         script's hooks thus see the gradient first, as they do under DistributedDataParallel."""
@@ -157,8 +145,7 @@ class BackwardHooks:
     def gradients_taken(self) -> int:
         return 0 if self._queue is None else self._queue.count
 
-    def on_started_pass(self, loss: torch.Tensor | None) -> None:
-        self._loss = loss
+    def on_started_pass(self) -> None:
         self.passes += 1
 
     def on_finished_pass(self) -> None:
@@ -167,17 +154,11 @@ class BackwardHooks:
         if after_pass := self._after_pass():
             after_pass()
 
-    def on_failed_pass(self, error: BaseException, taken_before: int) -> None:
-        if self._queue is not None and (self._counts or self._queue.count != taken_before):
-            text = without_prefix(error).partition("\n")[0]
-            cause = f"a backward pass ended early ({type(error).__name__}: {text})"
-            self._note_failure(self._queue, cause)
+    def on_failed_pass(self) -> None:
+        if self._queue is not None:
+            self._queue.note_failed_pass()
         if current_graph_task() < 0:
             self._forget_pass()
-
-    def _note_failure(self, queue: GradientQueue, cause: str) -> None:
-        queue.note_failed_pass(cause)
-        self._may_repeat = True
 
     # The following methods run during the backward pass.
 
@@ -215,16 +196,9 @@ class BackwardHooks:
         p = queue.parameters[k]
         try:
             queue.expect_usable()
-            if self._may_repeat and queue.failed_pass is not None:
-                queue.reopen(queue.failed_pass)
-            self._may_repeat = False
-            if queue.is_emptied:
-                if queue.failed_pass is None:
-                    queue.two_passes.expect_one_pass(self._loss)
-                queue.set_scale(loss_scale.current())
             if queue.closed[k]:
                 raise RuntimeError(self._too_late(p))
-            if (loss_scale.current() is None) != (queue.scale is None):
+            if loss_scale.is_scaled():
                 raise RuntimeError(
                     "scape: with overlap_backward, GradScaler must scale all backward passes of a "
                     "step or none"
@@ -242,13 +216,11 @@ class BackwardHooks:
             )
         return self.late_pass or (
             f"scape: a second backward pass reached parameter '{p.name}' before step(). Run all "
-            "passes of a step but the last under opt.no_sync(), or pass overlap_backward=False. "
-            "Delete this optimizer if another has taken its place. zero_grad() drops the passes "
-            "so far"
+            "passes of a step but the last under opt.no_sync(), or leave overlap_backward off. "
+            "Delete this optimizer if another has taken its place"
         )
 
     def _begin_pass(self, queue: GradientQueue) -> None:
-        queue.two_passes.note_pass(self._loss)
         self._pending = reentrant.pending()
         self._sends_early = reentrant.suspects(self._pending) in self._graphs
         if not self.accumulating:

@@ -153,18 +153,18 @@ class Delay:
         self.delivered_bytes, self.has_delivered = received, True
         self.sent.zero_()
         self.delivered.copy_(outcome)
-        # A flag between 0 and 1 means a skip without an overflow; see drop.VOID.
-        self.skipped, self.overflowed = outcome[0] != 0, outcome[0] >= 1
+        self.skipped = self.overflowed = outcome[0] != 0
 
-    def note_delayed(self, received: int, calls: int) -> None:
+    def note_delayed(self, received: int, calls: int, overflow: torch.Tensor | None) -> None:
         """Records the previous step's outcome, after its background work has ended and before this
         step's begins.
 
-        An overflow is never reported twice in a row: the second gradient was computed before the
-        loss scale was lowered, so it must not lower the scale again.
+        `overflow` is this step's own flag, if the ranks have agreed on it. Otherwise the scaler
+        learns of an overflow one step late, and never twice in a row: the second gradient was
+        computed before the loss scale was lowered, so it must not lower the scale again.
         """
         self.sent_bytes, self.skipped = received, self.sent[0] != 0
-        self.overflowed = (self.sent[0] >= 1) > self.overflowed
+        self.overflowed = self.skipped > self.overflowed if overflow is None else overflow.clone()
         self._calls = calls
         self._warning = self._warning or weakref.finalize(self, _warn_of_lost_step, os.getpid())
 
@@ -172,7 +172,7 @@ class Delay:
         """Returns whether the step() that follows `calls` earlier ones must report an overflow to
         the loss scaler. No delayed step may be running in the background."""
         is_repeated = calls < self._calls
-        return bool(self.overflowed if is_repeated else (self.sent[0] >= 1) & ~self.overflowed)
+        return bool(self.overflowed if is_repeated else (self.sent[0] != 0) & ~self.overflowed)
 
     def note_accounted_for(self) -> None:
         """Cancels the warning that deleting the optimizer loses a step. Call it once the step in

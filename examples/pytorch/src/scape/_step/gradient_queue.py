@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 
 import torch
@@ -20,17 +19,16 @@ from .._torch import internals
 from .._watch.agreement import StepAgreement
 from .._watch.audit import checksum
 from .delay import Delay
-from .drop import Drop
-from .two_passes import TwoPassGuard
 from .worker import OUT_OF_MEMORY, Job, Worker, expect_no_capture, worker_beside
 
 # A callback that sees each batch of gradients, keyed by parameter index, before the worker adds it
-# to the residual. An empty batch means that the script has dropped all gradients so far.
+# to the residual.
 Observer = Callable[[Sequence[Parameter], dict[int, torch.Tensor]], None]
 
 CANNOT_DROP = (
     "With overlap_backward, gradients are in the error-feedback residual once their backward pass "
-    "has run, so a step cannot be dropped; step() skips one that is not finite"
+    "has run, and cannot be dropped. Call step(), which skips a batch that is not finite, or leave "
+    "overlap_backward off"
 )
 
 # A batch of gradients is submitted when a bucket is complete, the backward pass ends, or it reaches
@@ -42,7 +40,7 @@ get_gradient, _set_grad = internals.UNPATCHED_GRAD.__get__, internals.UNPATCHED_
 
 
 def free_gradient(tensor: torch.Tensor) -> None:
-    """Sets `grad` to None without torch_guards reporting that the script dropped the gradient."""
+    """Sets `grad` to None without torch_guards refusing that."""
     _set_grad(tensor, None)
 
 
@@ -59,11 +57,7 @@ class GradientQueue:
         closed: per parameter, whether this step takes no more gradients for it.
         places: maps id(tensor) to the index of each parameter in `param_groups`. Tied parameters
             are left to finish(), because the trainer has yet to sum their gradients.
-        scale: the loss scale of this step's gradients.
         count: the number of gradients taken over all steps.
-        whole_drops: how often the script has dropped all gradients of a step, over all steps.
-        drop: None unless the script has dropped gradients of this step, or repeated a pass.
-        failed_pass: describes this step's last backward pass that has raised, if any.
         failure: the error message, once a failure prevents further gradients.
     """
 
@@ -104,15 +98,11 @@ class GradientQueue:
         total = sum(t.nbytes for t in packed)
         self._batch_limit = max(BATCH_BYTES, total * BATCH_FRACTION if on_gpu else 0)
         self.observers: list[Observer] = []
-        self.in_step, self.count, self.whole_drops = False, 0, 0
+        self.in_step, self.count = False, 0
         self.closed: list[bool] = []
         self._turn = -1  # The highest index of a parameter that still accepts gradients.
         self._unsent: list[int] = []  # The entries of `_firsts` whose buckets are not yet sent.
         self.places: dict[int, int] = {}
-        self.scale: torch.Tensor | None = None
-        self.drop: Drop | None = None
-        self.failed_pass: str | None = None
-        self.two_passes = TwoPassGuard()
         self.failure: str | None = None
         self._audited: list[torch.Tensor] = []
         self._batch: dict[int, torch.Tensor] = {}
@@ -128,21 +118,20 @@ class GradientQueue:
         settings: Sequence[Settings],
         max_norm: float,
         scale: torch.Tensor | None,
+        overflow: torch.Tensor | None,
         audit: bool,
         delayed: bool = False,
-        repeatable: bool = False,
     ) -> None:
-        """Begins a step. With `audit`, finish() returns the gradients or their checksums.
-        `repeatable` allows a second exchange if the script drops gradients that were already sent.
-        """
+        """Begins a step. ParameterSet.begin() describes `scale` and `overflow`. With `audit`,
+        finish() returns the gradients or their checksums."""
         self.expect_usable()
         for groups in self._in_use:
             groups.begin_step()
         self._follow_densities(settings)
-        self._max_norm, self._repeatable = max_norm, repeatable
-        self.set_scale(scale)
-        self._sends_early, self._has_sent = self._has_nodes or not delayed, False
-        self.drop = self.failed_pass = None
+        scale = None if scale is None else scale.to(self._device, copy=True).reshape(1)
+        self.worker.submit(partial(self._begin, max_norm, scale, overflow))
+        self.worker.share(scale, overflow)
+        self._sends_early = self._has_nodes or not delayed
         self._settings, self._audit = settings, audit
         self._audited = []
         # The gradients will be freed before the audit, so keep their checksums.
@@ -160,14 +149,8 @@ class GradientQueue:
                 for i in parameter_set.firsts()
             }
             self._firsts = [k for k, slot in enumerate(self._slots) if slot in firsts]
-        self._open_all()
-        self.in_step = True
-
-    def set_scale(self, scale: torch.Tensor | None) -> None:
-        """Sets the step's loss scale. The step must not hold any gradients yet."""
-        self.scale = None if scale is None else scale.to(self._device, copy=True).reshape(1)
-        self.worker.submit(partial(self._begin, self._max_norm, self.scale))
-        self.worker.share(self.scale)
+        self.closed, self._turn = [False] * len(self.parameters), len(self.parameters) - 1
+        self._unsent, self.in_step = list(self._firsts), True
 
     def add(self, k: int, last: bool) -> None:
         """Takes the gradient of parameter `k`; `last` says that no more follow in this step. If the
@@ -220,62 +203,24 @@ class GradientQueue:
         return self.has_taken(key) and key in self.places and not self.closed[self.places[key]]
 
     def clear(self, key: int, to_none: bool, call: str) -> None:
-        """Handles a script that sets a gradient to None or zeros, by dropping what was taken."""
-        if self.has_taken(key):
-            self._had.add(key)
-            if self.failure is None and not self.is_abandoned():
-                with suppress(PeerError):  # step() raises the error later.
-                    self._drop_gradient(key, f"{call} came between a backward pass and step()")
+        """Notes that `call` sets a gradient to None or zeros. Raises RuntimeError, and changes
+        nothing, if the step has taken that gradient."""
+        if self.has_taken(key) and self.failure is None and not self.is_abandoned():
+            self.note_failed_pass()
+            raise RuntimeError(
+                f"scape: {call} came between a backward pass and step(). {CANNOT_DROP}"
+            )
         if to_none:
             self._had.discard(key)
             self._zeroed.discard(key)
         elif key in self._had:
             self._zeroed.add(key)
 
-    @property
-    def is_emptied(self) -> bool:
-        """Whether the script has dropped all gradients of the step that has begun."""
-        return self.in_step and self.drop is not None and not self._used
-
-    def note_failed_pass(self, cause: str) -> None:
-        """Records that a backward pass has raised. As with torch.optim, the gradients that it
-        produced still count unless the script clears them."""
+    def note_failed_pass(self) -> None:
+        """Lets a new optimizer take over, in case the script never ends the step that has begun. If
+        it does call step(), the gradients so far count, as with torch.optim."""
         if self.in_step:
-            self.failed_pass = cause
             self._set_in_doubt(True)
-
-    def reopen(self, cause: str, void: bool = False) -> Drop:
-        """Accepts gradients for all parameters again. An exchange that has started is marked as
-        invalid, but is completed at once, because other ranks' kernels may be waiting for it."""
-        drop = self.drop = self.drop or Drop(self.failed_pass or cause)
-        self._set_in_doubt(True)
-        if (void or self._has_sent) and not drop.is_void:
-            drop.is_void = True
-            self._run_batch({}, self._unsent[::-1])
-        self._open_all()
-        return drop
-
-    def votes(self, alone: bool) -> list[bool]:
-        """Returns two flags for the StepAgreement: whether dropped gradients have invalidated this
-        rank's exchange, and whether this rank is unable to repeat the exchange."""
-        if self._groups is None:
-            return []
-        drop = self.drop
-        return [bool(drop and drop.is_void), not (drop and drop.copies and alone)]
-
-    def clear_residuals(self, places: Iterable[int]) -> None:
-        """Zeroes these parameters' error-feedback residuals. The worker must be idle."""
-        for parameter_set, i in map(self._slots.__getitem__, places):
-            parameter_set.clear_residual(i)
-
-    def add_copies(self, drop: Drop) -> None:
-        """Gives a second exchange the gradients that came too late for the first."""
-        self._zeroed = set(self._had)
-        for k in reversed(range(len(self.parameters))):
-            if k in drop.copies:
-                gradient = drop.copies.pop(k).to(self._device)
-                self._add(k, id(self.parameters[k].tensor), gradient, gradient.nbytes, last=False)
-            self.close((k,))
 
     def abandon(self, cause: str) -> None:
         """Aborts the current step for good, so that its gradients never reach the weights. Frees
@@ -290,6 +235,10 @@ class GradientQueue:
         """Ends the worker, and drops the gradients that the engines do not have yet."""
         self.worker.stop()
         self.in_step, self._batch, self._audited = False, {}, []
+
+    @property
+    def runs_beside_model(self) -> bool:
+        return self._groups is not None
 
     def is_abandoned(self) -> bool:
         return self._groups is not None and self._groups.abandoned_because is not None
@@ -306,9 +255,9 @@ class GradientQueue:
             raise PeerError(self.failure)
         expect_no_capture(self._device)
 
-    def finish(self, scale: torch.Tensor | None) -> tuple[list[bool], list[torch.Tensor]]:
-        """Adds the gradients still in `grad`, whose loss scale is `scale`, and waits for the
-        worker. Returns which parameters had a gradient, set by set, and the tensors to audit."""
+    def finish(self) -> tuple[list[bool], list[torch.Tensor]]:
+        """Adds the gradients still in `grad`, and waits for the worker. Returns which parameters
+        had a gradient, set by set, and the tensors to audit."""
         for p, closed in zip(self.parameters, self.closed):
             if closed and p.listed and p.tensor.grad is not None:
                 raise RuntimeError(
@@ -317,13 +266,12 @@ class GradientQueue:
                     "the backward pass or run that under opt.no_sync()"
                 )
         if self._turn >= 0:
-            self._add_remaining(self.scale if scale is None else None)
+            self._add_remaining()
         self.worker.wait()
         # Collectives of two process groups must not run at the same time.
         if self._has_nodes or self._comm.nccl:
             self.wait_for_densities()
         self._set_in_doubt(False)
-        self.two_passes.end_step(self.failed_pass is not None)
         had = self._had = self._used | self._zeroed
         self._zeroed = set()
         used = [
@@ -353,32 +301,9 @@ class GradientQueue:
         for groups in self._in_use:
             groups.end_step()
 
-    def _open_all(self) -> None:
-        self.closed, self._turn = [False] * len(self.parameters), len(self.parameters) - 1
-        self._unsent = list(self._firsts or ())
-
     def _set_in_doubt(self, in_doubt: bool) -> None:
         for groups in self._in_use:
             groups.in_doubt = in_doubt
-
-    def _drop_gradient(self, key: int, cause: str) -> None:
-        k = self.places[key]
-        parameter_set, i = self._slots[k]
-        # Gradients that are already in the engine's staging buffers cannot be removed. Those
-        # buffers are used for sums within a node and for an offloaded residual.
-        is_staged = self._has_nodes or parameter_set.engine.stages_residual
-        drop = self.reopen(cause, void=is_staged and k in self._added)
-        self._used.remove(key)
-        self._batch.pop(k, None)
-        drop.copies.pop(k, None)
-        if k in self._added:
-            drop.cleared.add(k)
-            if not drop.is_void:
-                self.worker.submit(partial(parameter_set.remove_gradient, i))
-        if not self._used:
-            drop.is_whole = True
-            self.whole_drops += 1
-            self.worker.submit(self._forget_measurements)
 
     def _add(self, k: int, key: int, gradient: torch.Tensor, size: int, last: bool) -> None:
         if k in self._batch:
@@ -400,18 +325,7 @@ class GradientQueue:
         firsts = []
         while self._unsent and self._unsent[-1] > self._turn:
             firsts.append(self._unsent.pop())
-        if (drop := self.drop) is not None and drop.is_whole and self._repeatable:
-            self.worker.follow_producers()
-            drop.copy(batch)
-        if drop is None or not drop.is_void:
-            self._run_batch(batch, firsts)
-        elif batch:
-            self.worker.submit(partial(self._observe, batch), [*batch.values()])
-
-    def _run_batch(self, batch: dict[int, torch.Tensor], firsts: list[int]) -> None:
-        # If nothing is sent early, leave the buckets open, so that gradients can still be dropped.
-        firsts = firsts if self._sends_early else []
-        self._has_sent |= bool(firsts)
+        firsts = firsts if self._sends_early else []  # A delayed step sends them in step().
         is_repeated = self._added.issuperset(batch)
         self._added.update(batch)
         try:
@@ -438,7 +352,7 @@ class GradientQueue:
         if firsts:
             self.worker.submit_waiting(partial(self._add_batch, {}, firsts))
 
-    def _add_remaining(self, factor: torch.Tensor | None) -> None:
+    def _add_remaining(self) -> None:
         found = {
             p: gradient
             for parameter_set in self._parameter_sets
@@ -449,7 +363,6 @@ class GradientQueue:
             if self.closed[k] or (gradient := found.pop(self.parameters[k], None)) is None:
                 self.close((k,))
                 continue
-            gradient = gradient if factor is None else gradient * factor[0]
             tensor = self.parameters[k].tensor
             self._add(k, id(tensor), gradient, gradient.nbytes, last=True)
             if self._groups is not None:
@@ -486,25 +399,17 @@ class GradientQueue:
         with explain_errors():
             self._comm.any_rank(agreement.message)
 
-    def _begin(self, max_norm: float, scale: torch.Tensor | None) -> None:
+    def _begin(
+        self, max_norm: float, scale: torch.Tensor | None, overflow: torch.Tensor | None
+    ) -> None:
         for parameter_set in self._parameter_sets:
-            parameter_set.begin(max_norm, scale)
-
-    def _forget_measurements(self) -> None:
-        self._observe({})
-        for parameter_set in self._parameter_sets:
-            parameter_set.engine.core.forget_norms(parameter_set.engine.stream())
-
-    @torch.no_grad()  # type: ignore[untyped-decorator]
-    def _observe(self, batch: dict[int, torch.Tensor]) -> None:
-        for observer in self.observers:
-            observer(self.parameters, batch)
+            parameter_set.begin(max_norm, scale, overflow)
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def _add_batch(self, batch: dict[int, torch.Tensor], firsts: list[int]) -> None:
         """Adds gradients to the residual, then sends the buckets that begin at `firsts`."""
-        if batch and self.observers:
-            self._observe(batch)
+        for observer in self.observers if batch else ():
+            observer(self.parameters, batch)
         if self._audit and self._groups is None:
             self._audited += batch.values()
         elif self._audit:

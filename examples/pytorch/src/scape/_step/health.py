@@ -170,10 +170,7 @@ class Health:
             _losses.pop(self.scaler, None)
 
     def _observe(self, _: object, batch: Mapping[int, torch.Tensor]) -> None:
-        # An empty batch means that gradients were dropped. Keep their peaks, because an Inf or a
-        # NaN among them may still skip the step.
-        if batch:
-            self._peaks.append(peaks(batch.values(), next(iter(batch.values())).device))
+        self._peaks.append(peaks(batch.values(), next(iter(batch.values())).device))
 
     def _count(self, replica: Replica, gradients: Sequence[torch.Tensor]) -> None:
         own, device = self._own, replica.comm.memory.device
@@ -196,7 +193,7 @@ class Health:
             return PATIENCE
         backoff = 0.5 if self.scaler is None else self.scaler.get_backoff_factor()
         backoffs = max(round(-math.log(SCALE_RANGE, backoff)), PATIENCE)
-        # With a delay, the loss scale falls only every second step; see Delay.note_delayed().
+        # With a delay, the loss scale may fall only every second step; see Delay.note_delayed().
         return backoffs * (2 if replica.delays() else 1)
 
     def _guarded(self, replica: Replica) -> list[torch.Tensor]:

@@ -50,21 +50,17 @@ class NormReads:
 
     def __init__(self) -> None:
         self.watched: torch.Tensor | None = None
-        self._whole_drops: int | None = None
         self._attempts = 0  # The sets of gradients since the last step for which the norm was read.
         # The last norm that the script has read, and the last one that it has then stepped with.
         self._read: torch.Tensor | float = 0.0
         self._accepted: torch.Tensor | float | None = None
 
-    def before_step(self, replica: Replica) -> None:
-        if not self._attempts:
-            return
-        queue = replica.queue if replica.in_step else None
-        if self._is_known() if queue is None else self._whole_drops == queue.whole_drops:
+    def before_step(self) -> None:
+        if self._attempts and self._is_known():
             self._accepted = self._read
 
     def note_step(self, parameters: Iterable[Parameter]) -> None:
-        self._whole_drops, self._attempts = None, 0
+        self._attempts = 0
         self._watch(parameters)
 
     def note_skip(self) -> None:
@@ -81,10 +77,9 @@ class NormReads:
         """Records a read of the norm. Returns whether the script has skipped a step because of it,
         and warns once if so. It waits for the device only after a skipped step."""
         self._read = norm.clone() if isinstance(norm, torch.Tensor) else norm
-        if (queue := replica.queue) is not None and queue.in_step:
-            if not queue.is_emptied and self._whole_drops != queue.whole_drops:
-                self._whole_drops, self._attempts = queue.whole_drops, self._attempts + 1
-        elif not self._is_known():
+        if replica.in_step:  # overlap_backward has taken the gradients, so the step will follow.
+            return False
+        if not self._is_known():
             self._attempts += self._watch(parameters)
         if self not in _readers:
             _readers.add(self)

@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from .._comm import aborts, standalone, topology
 from .._comm.collectives import maximum_over, sum_over
-from .._comm.communicator import Communicator, PeerError
+from .._comm.communicator import Communicator, PeerError, explain_errors
 from .._comm.consistency import expect_agreement
 from .._comm.dense_copy import copy_from_first
 from .._comm.host.priming import prime
@@ -37,7 +37,6 @@ from .._watch.edits import Edits
 from .._watch.schedule_watch import ScheduleWatch
 from .delay import Delay, TailGroups
 from .division import Pace, Shares
-from .drop import Drop
 from .gradient_queue import GradientQueue
 from .life_cycle import Status
 from .local_optimizer import LocalOptimizer
@@ -278,16 +277,6 @@ class Replica:
         """Whether the engines have gradients of a step that is yet to be taken."""
         return self.queue is not None and self.queue.in_step
 
-    @property
-    def drop(self) -> Drop | None:
-        """The record of the gradients that the script has dropped in the current step, if any."""
-        return self.queue.drop if self.queue is not None and self.queue.in_step else None
-
-    @property
-    def is_emptied(self) -> bool:
-        """Whether a step has begun, and the script has dropped all its gradients."""
-        return self.queue is not None and self.queue.is_emptied and not self.interrupted
-
     def settle(self, needs_state: str | None = None) -> None:
         """Waits for the gradient queue's worker. Call it before accessing an engine.
 
@@ -309,8 +298,7 @@ class Replica:
             self.queue.expect_usable()
             raise RuntimeError(
                 f"scape: with overlap_backward, {needs_state} is not possible between a backward "
-                "pass and step(), where part of the gradient is on its way; do it after step(), "
-                "or after zero_grad() on all ranks"
+                "pass and step(), where part of the gradient is on its way; do it after step()"
             )
         if self.queue is not None:
             self.queue.worker.wait()
@@ -419,6 +407,7 @@ class Replica:
 
     def note_agreement(self, agreement: StepAgreement) -> None:
         self.audit.note_hyperparameters(agreement.differences())
+        self.audit.note_weights(agreement.weights_differ())
         self.change = agreement.change_request
 
     def end_call(self) -> None:
@@ -443,12 +432,12 @@ class Replica:
     def in_flight(self) -> bool:
         return any(parameter_set.in_flight for parameter_set in self.parameter_sets)
 
-    def notice_edits(self, is_last: bool = False) -> None:
+    def notice_edits(self) -> None:
         """Looks for edits of the weights. Call it before deliver(), so that the pending update is
         not applied to weights that the script has replaced."""
         if self.in_flight:
             self.join()
-        self.edits.after_script(is_last)
+        self.edits.after_script()
 
     def deliver(self) -> None:
         """Collective. Applies the pending weight update of a delayed step or a loaded state."""
@@ -470,17 +459,17 @@ class Replica:
                 self.note_agreement(agreement)
 
     def begin(
-        self, settings: Sequence[Settings], max_norm: float, scale: torch.Tensor | None
+        self,
+        settings: Sequence[Settings],
+        max_norm: float,
+        scale: torch.Tensor | None = None,
+        overflow: torch.Tensor | None = None,
     ) -> None:
         """Opens the gradient queue for a step. step() calls it if no backward hook has done so."""
         if self.queue is not None and not self.queue.in_step:
             self.note_state_changed()
-            # Repeating the exchange after dropped gradients needs the agreement of everything that
-            # shares the step. It also counts as an extra step, which would mislead a script that
-            # takes its step number from regroup().
-            delayed, audit = self.delays(), self.audit.is_next_due()
-            repeatable = not (delayed or self.parts.groups or self.second or self.regrouped)
-            self.queue.begin(settings, max_norm, scale, audit, delayed, repeatable)
+            audit, delayed = self.audit.is_next_due(), self.delays()
+            self.queue.begin(settings, max_norm, scale, overflow, audit, delayed)
 
     def set_ramp_steps(self, steps: int) -> None:
         self.settle("a change of the sparsity warm-up")
@@ -489,8 +478,13 @@ class Replica:
 
     def any_rank(self, flag: torch.Tensor) -> None:
         """Makes a flag nonzero on all ranks and in all parts of the model if it is on one."""
-        self.start_maximum(flag)
-        self.comm.wait()
+        if self.delay is None and (self.queue is None or not self.queue.runs_beside_model):
+            self.start_maximum(flag)
+            self.comm.wait()
+        else:  # Another thread may be using the engines' groups.
+            with explain_errors():
+                self.replicas.any_rank(flag)
+            self.replicas.wait()
         self.step_parts.add_within_stage(flag)
         self.step_parts.add_over_stages(flag)
 
@@ -521,8 +515,7 @@ class Replica:
     def overflowed(self) -> torch.Tensor:
         """Whether a loss scaler should lower its scale after the last call."""
         engine = self.parameter_sets[0].engine
-        # A flag between 0 and 1 means a skip without an overflow; see drop.VOID.
-        return self.delay.overflowed if self.delay else engine.nonfinite[0] >= 1
+        return self.delay.overflowed if self.delay else engine.nonfinite[0] != 0
 
     def _settle_for_statistics(self) -> None:
         """Waits for the worker before statistics are read. After a regroup, a PeerError is left for

@@ -85,20 +85,15 @@ class Sketch:
         self._folded.zero_()
 
     def mean_norm(
-        self,
-        group: dist.ProcessGroup | None,
-        local_square: torch.Tensor | None,
-        loss_scale: torch.Tensor | None = None,
+        self, group: dist.ProcessGroup | None, local_square: torch.Tensor | None
     ) -> torch.Tensor:
         """Collective. Estimates the norm of the ranks' mean gradient. The result is the same on all
         ranks, and is non-finite if any gradient is.
 
         `local_square` is a one-element tensor with the squared norm of the rank-local gradients,
-        which are not averaged. `loss_scale` is the factor by which the added gradients were scaled.
+        which are not averaged.
         """
         sketch = (self._folded * self._signs).view(-1, BINS).sum(0)
-        if loss_scale is not None:
-            sketch /= loss_scale
         if local_square is not None:
             sketch = torch.cat([sketch, local_square.float()])
         sum_over(group, sketch)

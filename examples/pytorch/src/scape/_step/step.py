@@ -23,7 +23,6 @@ from .._comm.topology import Ranks
 from .._engine.parameter_set import Held
 from .._model.groups import Settings
 from .._watch.agreement import StepAgreement
-from .drop import VOID, Drop
 from .health import Health
 from .replica import Replica
 from .worker import Job, Worker
@@ -48,27 +47,23 @@ def take_step(
     scale: torch.Tensor | None,
     flush: bool,
     waits: bool = False,
+    overflow: torch.Tensor | None = None,
 ) -> None:
     """Collective. Steps all optimizers with one gradient norm and one decision to skip.
 
     Only the first optimizer must exist on every pipeline stage. `scale` is the loss scale. A
     `flush` takes no gradients, sends every coordinate of the error-feedback residual, and ignores
     the optimizers of average_gradients(). A delayed step that is a flush or `waits` applies its own
-    weight update.
+    weight update. If the flag `overflow` is set, no gradient enters the residual.
     """
     replicas, alone = [request.replica for request in requests], len(requests) == 1
     for replica in replicas:
         _expect_usable(replica, flush, alone)
     _expect_delayed_alike(replicas)
-    steps = [_Step(request, max_norm, scale, flush, alone) for request in requests]
+    steps = [_Step(request, max_norm, scale, overflow, flush, alone) for request in requests]
     _run(UNDELAYED if steps[0].delay is None else DELAYED, steps)
     for replica in replicas if flush or waits else ():
         replica.deliver()
-    for step in steps:
-        step.remove_dropped()
-    if steps[0].begin_again():
-        again = _Step(requests[0], max_norm, scale, flush, alone)
-        _run(DELAYED if replicas[0].delays() else UNDELAYED, [again])
     for replica in replicas:
         replica.edits.after_step()
         replica.end_shares()
@@ -122,6 +117,7 @@ class _Step:
         request: Request,
         max_norm: float,
         scale: torch.Tensor | None,
+        overflow: torch.Tensor | None,
         flush: bool,
         alone: bool,
     ) -> None:
@@ -130,7 +126,7 @@ class _Step:
         self.max_norm, self._scale, self.flush, self._alone = max_norm, scale, flush, alone
         replica = self.replica
         self._sets, self._queue = replica.parameter_sets, replica.queue
-        self._drop: Drop | None = replica.drop
+        self._overflow = overflow
         self.engines = [parameter_set.engine for parameter_set in self._sets]
         self.delay = delay = replica.delay if replica.delays() else None
         self.parts = delay.groups.parts if delay else replica.step_parts
@@ -152,21 +148,21 @@ class _Step:
         """Collects and audits the gradients, and applies the previous step's delayed update."""
         replica = self.replica
         if self.flush:
-            replica.notice_edits(is_last=replica.in_flight)
+            replica.notice_edits()
             replica.deliver()
         if self._queue is None:
             used = [has for parameter_set in self._sets for has in parameter_set.collect()]
             gradients = [g for parameter_set in self._sets for g in parameter_set.gradients]
         else:
-            replica.begin(self._settings, self.max_norm, self._scale)
+            replica.begin(self._settings, self.max_norm, self._scale, self._overflow)
             self._announce_flush()
-            used, gradients = self._queue.finish(self._scale)
+            used, gradients = self._queue.finish()
         self._used, replica.replicas.received = used, 0
         may_wait = replica.audit.is_next_due() or not replica.comm.memory.is_cuda
         if not self.flush:
-            has_gradient = any(used) or bool(self._drop or replica.local.with_gradient())
+            has_gradient = any(used) or bool(replica.local.with_gradient())
             source = self._division.first_with_work(replica.replicas.size)
-            replica.audit.before_step(gradients, has_gradient, source)
+            replica.audit.before_step(gradients, has_gradient, source, self._health.is_watched)
         replica.notice_edits()
         if may_wait:
             replica.edits.warn()
@@ -201,10 +197,12 @@ class _Step:
             for p, has in zip((p for each in self._sets for p in each.parameters), self._used)
         ]
         device, request = replica.comm.memory.device, replica.change_request()
-        votes = [] if self._queue is None else self._queue.votes(self._alone)
         agreement = StepAgreement(
-            self._used, moves, scalars, self._settings, device, request, votes, times
+            self._used, moves, scalars, self._settings, device, request, times
         )
+        # If the health is watched, the periodic audits ask for a repair instead.
+        if not (self._health.is_watched or replica.audit.has_run_out):
+            agreement.set_weights_hash(replica.edits.weights.hash)
         self._health.request_change(replica, agreement.change_request)
         if self.delay is not None and self._queue is not None and replica.comm.shares_messages:
             replica.comm.any_rank(agreement.message, holds=True)  # It travels with the values.
@@ -237,7 +235,7 @@ class _Step:
             self._wait_for_agreement()
             tables.equalize()
         for parameter_set in self._sets:
-            parameter_set.set_arguments(self._settings, self._scale)
+            parameter_set.set_arguments(self._settings, self._scale, self._overflow)
             parameter_set.check(may_send=not self.combines)
 
     def receive(self) -> None:
@@ -246,7 +244,6 @@ class _Step:
         for parameter_set in () if self._queue is None else self._sets:
             parameter_set.reduce()
         self._wait_for_agreement()
-        self._skip_if_void()
         self.replica.note_agreement(self._agreement)
         self._skip_if_damaged()
         self._squares = [item for s in self._second for item in s.squares(self._scale).items()]
@@ -289,7 +286,7 @@ class _Step:
         delay = self.delay
         assert delay is not None
         delay.worker, delay.agreement, delay.has_arrived = worker, self._agreement, False
-        delay.note_delayed(self.replica.replicas.received, self.replica.calls)
+        delay.note_delayed(self.replica.replicas.received, self.replica.calls, self._overflow)
         memory = (t for s in self._sets for t in (s.comm.memory, *s.comm.stagings))
         worker.share(*self._started.values(), self._agreement.message, delay.sent, *memory)
         with explain_errors():
@@ -310,7 +307,6 @@ class _Step:
             maximum_over(self._within, self._agreement.message)
         for engine in self.engines:
             engine.core.reduce_delayed(engine.stream())
-        self._skip_if_void()
         self._skip_if_damaged()
 
     def update_delayed(self) -> None:
@@ -323,30 +319,6 @@ class _Step:
         self.delay.has_arrived = True
         if self._queue is not None:
             self._queue.end_step()
-
-    def remove_dropped(self) -> None:
-        """Clears the residuals of dropped gradients after an invalidated exchange. Skipping that
-        exchange has put the summed gradients back into the shard owners' residuals."""
-        if (drop := self._drop) is None or (queue := self._queue) is None:
-            return
-        drop.is_repeated = bool(drop.copies) and self._agreement.drop_votes.tolist() == [1, 0]
-        if drop.is_void or drop.is_repeated:
-            self.replica.settle("step()")
-            # Clear all residuals, since other ranks may have dropped other parameters.
-            if drop.is_repeated:
-                drop.cleared = {*range(len(queue.parameters))}
-            queue.clear_residuals(drop.cleared)
-        if not drop.is_repeated:
-            drop.copies.clear()
-
-    def begin_again(self) -> bool:
-        """Begins a second exchange with the gradients computed after a drop, if all ranks have
-        agreed to one. Returns whether it did."""
-        if self._drop is None or self._queue is None or not self._drop.is_repeated:
-            return False
-        self.replica.begin(self._settings, self.max_norm, self._queue.scale)
-        self._queue.add_copies(self._drop)
-        return True
 
     def times(self) -> torch.Tensor | None:
         """Returns the replicas' times per micro-batch, if the script has divided this step."""
@@ -398,11 +370,6 @@ class _Step:
         """Returns, per engine, whether its messages had valid checksums. An engine stops by itself
         after a corrupt message, but its norm and skip flag must not reach other engines."""
         return [engine.is_intact() for engine in self.engines] if self.replica.comm.seals else []
-
-    def _skip_if_void(self) -> None:
-        votes = self._agreement.drop_votes
-        for engine in self.engines if len(votes) else ():
-            engine.nonfinite.add_(votes[:1], alpha=VOID)
 
     def _wait_for_agreement(self) -> None:
         if self._queue is not None and self.replica.delay is None:

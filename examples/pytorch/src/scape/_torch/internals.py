@@ -47,9 +47,6 @@ parameter_table, buffer_table = attrgetter("_parameters"), attrgetter("_buffers"
 non_persistent_buffers = attrgetter("_non_persistent_buffers_set")
 DDP_LIST, DDP_IGNORED = "_ddp_params_and_buffers_to_ignore", "_ddp_ignored"
 
-# Returns a GradScaler's scale as a tensor, whereas get_scale() would wait for the device.
-scale_tensor = attrgetter("_scale")
-
 
 def plain_name(name: str) -> str:
     """Removes the prefixes that torch.compile and activation checkpointing add to a name."""

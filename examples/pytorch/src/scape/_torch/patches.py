@@ -22,15 +22,14 @@ from torch._dynamo.eval_frame import skip_code
 class Patch(Enum):
     """Each row has the target, relative to `torch`, and what scape cannot do without it."""
 
-    # Used by _watch/torch_guards.py. CLIP targets a function that clip_grad_norm_ calls, so the
-    # patch works no matter how a script has imported clip_grad_norm_. _step/norm_reads.py uses
-    # MODULE_ZERO_GRAD too.
-    CLIP = "nn.utils.clip_grad._clip_grads_with_norm_", "refuse to clip gradients that were sent"
+    # Used by _watch/local_clipping.py. clip_grad_norm_ calls this function, so the patch works no
+    # matter how a script has imported clip_grad_norm_.
+    CLIP = "nn.utils.clip_grad._clip_grads_with_norm_", "refuse a rank's own clipping"
+    # Used by _watch/torch_guards.py. _step/norm_reads.py uses MODULE_ZERO_GRAD too.
     RUN_BACKWARD = "autograd._engine_run_backward", "notice at once that a backward pass has failed"
-    MODULE_ZERO_GRAD = "nn.Module.zero_grad", "notice that sent gradients are dropped"
-    OPTIMIZER_ZERO_GRAD = "optim.Optimizer.zero_grad", "notice that sent gradients are dropped"
+    MODULE_ZERO_GRAD = "nn.Module.zero_grad", "refuse to drop sent gradients"
     REGISTER_HOOK = "Tensor.register_post_accumulate_grad_hook", "run a script's hooks first"
-    GRAD = "Tensor.grad", "notice that sent gradients are read or replaced"
+    GRAD = "Tensor.grad", "refuse to read or replace sent gradients"
     # Used by _watch/reentrant.py.
     FUNCTION_NODE = "autograd.function.BackwardCFunction.__init__", "foresee reentrant checkpoints"
     # Used by _torch/dynamo.py.

@@ -12,6 +12,7 @@ from .._engine.upload import upload
 from .._model.groups import MESSAGE_OPTIONS, Settings
 
 _COMPLEMENT = bytes(range(255, -1, -1))
+_HASH_BYTES = 8
 DIVISION = "the division of micro-batches"
 _SCALARS = ("max_grad_norm", "the number of entries removed from opt.state", DIVISION)
 
@@ -27,7 +28,6 @@ class StepAgreement:
         used: per parameter, 1 if it has a gradient; after the all-reduce, on any rank.
         moves: per parameter, 1 unless it is frozen or its learning rate is 0; reduced like `used`.
         change_request: nonzero if a rank asks for a regroup. Empty until the first regroup().
-        drop_votes: see GradientQueue.votes(). Empty without overlap_backward.
         times: each replica's time per micro-batch as float16 bytes; see Pace.begin_step().
     """
 
@@ -39,25 +39,36 @@ class StepAgreement:
         groups: Sequence[Settings],
         device: torch.device,
         change_request: Sequence[bool] = (),
-        drop_votes: Sequence[bool] = (),
         times: bytes | bytearray = b"",
     ) -> None:
         fields = (getattr(group, name) for group in groups for name in Settings._fields)
         values = array("f", [*scalars, *fields]).tobytes()
         data = (
             bytearray(times)
-            + bytes([*drop_votes, *used, *moves])
+            + bytes([*used, *moves])
+            + bytes(2 * _HASH_BYTES if used else 0)
             + values
             + values.translate(_COMPLEMENT)
             + bytes(change_request)
         )
         self.message = upload(data, torch.uint8, device)
-        ends = [len(times), len(times) + len(drop_votes)]
-        self.times, self.drop_votes, rest = self.message.tensor_split(ends)
-        sizes = [len(used), len(moves), len(values), len(values), len(change_request)]
-        self.used, self.moves, self._largest, self._complement, self.change_request = rest.split(
-            sizes
+        self.times, rest = self.message.tensor_split([len(times)])
+        sizes = [len(used), len(moves), 2 * _HASH_BYTES if used else 0, len(values), len(values)]
+        self.used, self.moves, hashes, self._largest, self._complement, self.change_request = (
+            rest.split([*sizes, len(change_request)])
         )
+        self._hashes = hashes.tensor_split(2)
+
+    def set_weights_hash(self, value: torch.Tensor | None) -> None:
+        """Adds a hash of this rank's weights, an int64 on the device, before the all-reduce."""
+        if value is not None:
+            largest, complement = self._hashes
+            torch.bitwise_not(largest.copy_(value.reshape(1).view(torch.uint8)), out=complement)
+
+    def weights_differ(self) -> torch.Tensor:
+        """After the all-reduce: whether two ranks have set different hashes."""
+        largest, complement = self._hashes
+        return (largest > ~complement).any()
 
     def differences(self) -> torch.Tensor:
         """After the all-reduce: per byte of the hyperparameters, 0 if all ranks have the same."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import warnings
 import zlib
+from collections import deque
 from collections.abc import Collection, Generator, Mapping, Sequence
 from contextlib import suppress
 from itertools import compress
@@ -28,7 +29,13 @@ from .finite import FiniteBroadcast, nonfinite_counts
 from .renormed_tables import RenormedTables
 
 PERIOD = 128  # steps between audits, once the first ones have passed
+READ_LAG = 3  # The host reads a GPU's flag this many steps late, so that it need not wait for it.
 OFFLOADED = -(1 << 64)  # Replaces the checksum or fingerprint of a tensor that is not in memory.
+_EDIT_ALIKE = (
+    "Each rank has its own gradients, so a method that edits weights by them, as AdaLoRA does, "
+    "must first average them with dist.all_reduce(p.grad, dist.ReduceOp.AVG). Make every other edit "
+    "on all ranks alike"
+)
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 
 # A check is a generator that yields a list of values once. It is sent back one Boolean per value,
@@ -85,12 +92,16 @@ def _round_norm(gradients: Sequence[torch.Tensor]) -> float | None:
 
 class Audit:
     """Compares the ranks' gradients, weights and buffers, and warns once about each problem.
+    Unequal weights are an error.
 
-    Audits run in steps 0, 1, 2, 4, ... and then every PERIOD steps. A buffer that is found to
-    differ is broadcast in every later step. Tensors that any rank has offloaded are not compared.
+    Audits run in steps 0, 1, 2, 4, ..., then every PERIOD steps, and whenever the ranks' samples of
+    their weights differ. A buffer that is found to differ is broadcast in every later step. Tensors
+    that any rank has offloaded are not compared.
 
     Attributes:
         needs_repair: whether the last audit has found weights or buffers that a regroup would mend.
+        has_run_out: whether this rank has no batches left under Join. It then misses the script's
+            edits of the weights, until Join ends.
     """
 
     def __init__(
@@ -120,7 +131,9 @@ class Audit:
     def restart(self) -> None:
         self.tables.restart()
         self._steps = 0
-        self._due, self.needs_repair = True, False
+        self._due, self.needs_repair, self._suspects_weights = True, False, False
+        self.has_run_out = False
+        self._unread: deque[tuple[torch.Tensor, torch.cuda.Event]] = deque()
 
     @property
     def may_wait(self) -> bool:
@@ -145,7 +158,8 @@ class Audit:
 
     def is_next_due(self) -> bool:
         step = self._steps
-        return step % PERIOD == 0 or (step < PERIOD and step & (step - 1) == 0)
+        is_early = step < PERIOD and step & (step - 1) == 0
+        return step % PERIOD == 0 or is_early or self._suspects_weights
 
     def expect_buffers(self) -> None:
         """Raises RuntimeError if a buffer that the next step broadcasts is not in memory."""
@@ -154,10 +168,12 @@ class Audit:
                 expect_present(buffer, f"buffer '{name}', which each step broadcasts,")
 
     def before_step(
-        self, gradients: Sequence[torch.Tensor], has_gradient: bool, source: int = 0
+        self, gradients: Sequence[torch.Tensor], has_gradient: bool, source: int, is_repaired: bool
     ) -> None:
         """Collective. Runs the audit if it is due, and broadcasts rank `source`'s values of the
-        buffers that differ. `gradients` may hold checksums in place of freed gradients."""
+        buffers that differ. `gradients` may hold checksums in place of freed gradients. Raises
+        RuntimeError if the weights differ, unless a regroup will see to it that each `is_repaired`.
+        """
         self.expect_buffers()
         self._due = self.is_next_due()
         self._steps += 1
@@ -165,9 +181,10 @@ class Audit:
             own, self.needs_repair = self._rank_local.tensors(), False
             self._run(
                 self._check_gradients(gradients, has_gradient),
-                self._check_parameters(own | self._elsewhere),
+                self._check_parameters(own | self._elsewhere, is_repaired),
                 self._find_changing_buffers(own),
             )
+            self._suspects_weights = False
         self._broadcast_buffers(source)
 
     def share_buffers(self, source: int) -> None:
@@ -202,6 +219,22 @@ class Audit:
                 f"{option}{where} differs between ranks; set it alike on all of them, and give a "
                 "scheduler that follows the loss the mean over the ranks"
             )
+
+    def note_weights(self, differ: torch.Tensor) -> None:
+        """Asks for an audit if the flag `differ`, which is the same on all ranks, is set."""
+        if differ.is_cuda:
+            if len(self._unread) < READ_LAG:
+                with torch.inference_mode(False):
+                    flag = torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=True)
+                copied = torch.cuda.Event()
+            else:
+                flag, copied = self._unread.popleft()
+                copied.synchronize()
+            self._suspects_weights |= bool(flag)
+            self._unread.append((flag.copy_(differ, non_blocking=True), copied))
+            copied.record()
+        else:
+            self._suspects_weights |= bool(differ)
 
     def check_rank_local(self, parameters: Sequence[Parameter]) -> None:
         """Collective. Warns if these rank-local parameters are equal on all ranks, which suggests
@@ -259,7 +292,7 @@ class Audit:
                 "rank its own data"
             )
 
-    def _check_parameters(self, own: set[torch.Tensor]) -> Check:
+    def _check_parameters(self, own: set[torch.Tensor], is_repaired: bool) -> Check:
         held = {p.tensor: p.name for p in self._parameters if p.listed}
         names = dict(held)
         if self._model is not None:
@@ -273,26 +306,23 @@ class Audit:
                 )
         sums = dict(zip(names, _weight_checksums(list(names), self._device)))
 
-        renormed = {p.tensor for p in self.tables.declared}
-        by_name = {names[p]: sums[p] for p in names if p not in renormed}
+        by_name = {names[p]: sums[p] for p in names if p not in self.tables.known}
         (same,) = yield (by_name,)
         apart = [] if same else self._keys_apart(self._replicas.group, by_name)
-        self.tables.note_audit(apart)
-        ours = set(held.values())
-        if others := [name for name in apart if name not in ours]:
-            self.warn(
-                f"ranks have different {listed(others)}, which this optimizer does not train; for "
-                "a second optimizer, call average_gradients(that optimizer), and name in "
-                "rank_local what is meant to differ"
+        tensors = {name: p for p, name in names.items()}
+        apart = [name for name in apart if not self.tables.recognizes(tensors.get(name))]
+        if others := [name for name in apart if tensors.get(name) not in held]:
+            raise RuntimeError(
+                f"scape: the ranks have different {listed(others)}, which this optimizer does not "
+                "train, so nothing averages their gradients. For a second optimizer, call "
+                "average_gradients(that optimizer), and name in rank_local what is meant to differ"
             )
-        if changed := [name for name in apart if name in ours]:
+        if apart and not any(self._replicas.gather_objects(self.has_run_out)):
             self.needs_repair = True
-            self.warn(
-                f"ranks have different {listed(changed)}; change weights alike on all ranks, which "
-                "under Join takes a post-step hook. Only an embedding with max_norm may differ, "
-                "which scape finds through model=",
-                "changed",
-            )
+            if not is_repaired:
+                raise RuntimeError(
+                    f"scape: the ranks have different {listed(apart)}. {_EDIT_ALIKE}"
+                )
         self._check_copies(names, sums)
 
     def _check_copies(

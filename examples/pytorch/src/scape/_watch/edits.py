@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Watches what a script does to the weights between steps, and warns where that does harm."""
+"""Watches what a script does to the weights between steps."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from .._engine.parameter_set import ParameterSet
 from .._model.options import Options
 from .audit import PERIOD, Audit, listed
 from .constraint_watch import ConstraintWatch
+from .weight_sample import Slot
 from .weight_watch import WeightWatch
 
 MOST_NAMES = 32
@@ -20,22 +21,19 @@ class Edits:
     Each step calls after_script(), possibly warn(), before_step() and after_step(), in this order.
 
     Attributes:
-        replacements: with a delay, prevents the pending update from being applied to weights that
-            the script has replaced.
+        weights: finds the tensors that were edited, and a model that was replaced.
     """
 
     def __init__(self, sets: Sequence[ParameterSet], audit: Audit, options: Options) -> None:
         self._sets, self._audit = sets, audit
-        self.replacements = WeightWatch(sets, options.wire == "float32") if options.delay else None
+        self.weights = WeightWatch(sets, bool(options.delay), options.wire == "float32")
         unread = 1 if sets[0].table.device.type == "cpu" else PERIOD
         self._constraints = ConstraintWatch(sets, unread) if options.damping else None
 
-    def after_script(self, is_last: bool = False) -> None:
-        """Looks for edits since the last step. No delayed step may be running in the background.
-        `is_last` is true when no training step follows, as in the optimizer's deliver()."""
-        if self.replacements is not None:
-            skips = [each.engine.skipped for each in self._sets if each.in_flight]
-            self.replacements.compare(skips, self._audit.tables.unequal, is_last)
+    def after_script(self) -> None:
+        """Looks for edits since the last step. No delayed step may be running in the background."""
+        skips = [each.engine.skipped for each in self._sets if each.in_flight]
+        self.weights.compare(skips, self._audit.tables.unequal)
         if self._constraints is not None:
             self._constraints.after_script()
 
@@ -44,34 +42,24 @@ class Edits:
             self._constraints.before_step(step)
 
     def after_step(self) -> None:
-        if self.replacements is not None:
-            self.replacements.record()
+        self.weights.record()
         if self._constraints is not None:
             self._constraints.after_step()
 
+    def after_delivery(self, kept: Sequence[Slot]) -> None:
+        """Call it after a weight update between steps, which has left `kept` as they were."""
+        self.weights.record(kept)
+        if self._constraints is not None:
+            self._constraints.forget()
+
     def forget(self) -> None:
         """Discards the samples of the weights. Call it after loading a state."""
-        for watch in self.replacements, self._constraints:
+        for watch in self.weights, self._constraints:
             if watch is not None:
                 watch.forget()
 
-    def finds_replaced(self) -> bool:
-        """Returns whether the script has replaced the weights since the last step. Waits for the
-        device."""
-        return self.replacements is not None and self.replacements.finds_replaced()
-
     def warn(self) -> None:
         """Warns about the harmful edits found so far. Waits for the device."""
-        if self.replacements is not None and self.replacements.has_dropped:
-            self._audit.warn(
-                "the weights were replaced while a delayed step was in flight, so its changes were "
-                "left out; call deliver() on all ranks before you replace or edit weights"
-            )
-        if self.replacements is not None and self.replacements.has_mixed:
-            self._audit.warn(
-                "deliver() has added the last step to a model that was partly edited or replaced "
-                "after that step; call deliver() first if the new values are meant to be final"
-            )
         if self._constraints is not None and (names := self._constraints.constrained()):
             self._constraints = None
             self._audit.warn(

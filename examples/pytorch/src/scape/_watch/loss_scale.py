@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Tracks scape's GradScalers, and the loss scale of the running backward pass."""
+"""Tracks scape's GradScalers, and whether one has scaled the running backward pass."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 from .._torch.internals import queue_final_callback
 from .._torch.scaler import forget_step
 
-_current: list[torch.Tensor] = []
+_is_scaled = False
 # All enabled instances of scape.GradScaler.
 scalers: weakref.WeakSet[torch.amp.GradScaler] = weakref.WeakSet()
 
@@ -29,24 +29,26 @@ def restart_step(optimizer: torch.optim.Optimizer) -> None:
         forget_step(scaler, optimizer)
 
 
-def current() -> torch.Tensor | None:
-    """The loss scale of the backward pass that is running, if it has one."""
-    return _current[0] if _current else None
+def is_scaled() -> bool:
+    """Whether the backward pass that is running has a loss scale."""
+    return _is_scaled
 
 
 def forget() -> None:
-    """Clears the current loss scale. Call it when a backward pass has ended or raised."""
-    _current.clear()
+    """Call it when a backward pass has ended or raised."""
+    global _is_scaled
+    _is_scaled = False
 
 
-def attach(scaled: torch.Tensor, scale: torch.Tensor) -> None:
-    """Makes `scale` the current one in any backward pass through `scaled`."""
+def attach(scaled: torch.Tensor) -> None:
+    """Marks any backward pass through `scaled` as one with a loss scale."""
     if scaled.requires_grad:
-        scaled.register_hook(partial(_announce, scale))
+        scaled.register_hook(_announce)
 
 
-def _announce(scale: torch.Tensor, _: torch.Tensor) -> None:
-    _current[:] = [scale]
+def _announce(_: torch.Tensor) -> None:
+    global _is_scaled
+    _is_scaled = True
     # The nested queueing makes forget() run after FSDP2's final callback, which still delivers
     # gradients.
     queue_final_callback(partial(queue_final_callback, forget))

@@ -8,7 +8,7 @@ unequal weights, so all ranks take rank 0's tables before it.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 import torch
 
@@ -24,8 +24,8 @@ class RenormedTables:
     attributes are the same on all ranks.
 
     Attributes:
-        declared: the weights of the model's embeddings with `max_norm`.
-        unequal: those, and the other parameters that differed in the last audit.
+        known: the weights of the model's embeddings with `max_norm`, and the recognized tables.
+        unequal: the trained parameters among them.
     """
 
     def __init__(
@@ -34,10 +34,8 @@ class RenormedTables:
         self._replicas, self._parameters = replicas, parameters
         kinds = torch.nn.Embedding, torch.nn.EmbeddingBag
         modules = () if model is None else model.modules()
-        weights = {m.weight for m in modules if isinstance(m, kinds) and m.max_norm is not None}
-        self.declared = {p for p in parameters if p.tensor in weights}
-        self.unequal = set(self.declared)
-        self._recognized = set(self.declared)
+        self.known = {m.weight for m in modules if isinstance(m, kinds) and m.max_norm is not None}
+        self.unequal = {p for p in parameters if p.tensor in self.known}
         # Weak references to each engine's `steps` tensor. A new tensor reveals that the engine has
         # replaced its C++ optimizer.
         self._started: list[weakref.ref[torch.Tensor]] = []
@@ -47,8 +45,15 @@ class RenormedTables:
         again after a load."""
         self._started = []
 
-    def note_audit(self, apart: Collection[str]) -> None:
-        self.unequal = self.declared | {p for p in self._parameters if p.name in apart}
+    def recognizes(self, tensor: torch.Tensor | None) -> bool:
+        """Collective. Returns whether a parameter that differs between the ranks is such a table.
+        Without `model=`, or with F.embedding, only its values can tell."""
+        is_table = self._replicas.same([tensor is not None and tensor.shape])[0]
+        if tensor is None or not (is_table and self._is_rescaled(local(tensor).detach())):
+            return False
+        self.known.add(tensor)
+        self.unequal = {p for p in self._parameters if p.tensor in self.known}
+        return True
 
     def begin_step(self, sets: Sequence[ParameterSet]) -> bool:
         """Returns whether this step needs equalize()."""
@@ -57,23 +62,21 @@ class RenormedTables:
         return is_first and bool(self.unequal)
 
     def equalize(self) -> None:
-        """Collective. Broadcasts the unequal parameters from rank 0 if all are renormalized tables.
-        Without `model=`, or with F.embedding, such a table is recognized by its values."""
-        unequal = [p for p in self._parameters if p in self.unequal]
-        if all(p in self._recognized or self._is_rescaled(local(p.tensor)) for p in unequal):
-            self._recognized.update(unequal)
-            self._replicas.broadcast_all(local(p.tensor) for p in unequal)
+        """Collective. Broadcasts the unequal tables from rank 0."""
+        self._replicas.broadcast_all(local(p.tensor) for p in self._parameters if p in self.unequal)
 
     def _is_rescaled(self, table: torch.Tensor) -> bool:
-        """Collective. Whether all ranks' rows differ from rank 0's mostly in their lengths."""
-        if table.dim() != 2:
+        """Collective. Whether all ranks' rows differ from rank 0's mostly in their lengths. A row
+        that only some ranks have set to zero does not count as rescaled."""
+        if table.dim() != 2 or table.shape[1] == 1:
             return False
         along = total = 0.0
         for rows in table.split(max(PIECE // table.shape[1], 1)):
             first = rows.to(torch.float32, copy=True).contiguous()
             self._replicas.broadcast_all([first])
             difference = rows - first
-            along += float((difference * torch.nn.functional.normalize(first)).sum(1).norm()) ** 2
+            direction = torch.nn.functional.normalize(first) * rows.any(1, keepdim=True)
+            along += float((difference * direction).sum(1).norm()) ** 2
             total += float(difference.norm()) ** 2
         is_rescaled = along >= 0.8 * total  # For unrelated tables, the ratio is about 0.5.
         return self._replicas.same([is_rescaled])[0] and is_rescaled

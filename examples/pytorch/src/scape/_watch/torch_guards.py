@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Wraps the torch functions that would silently do nothing once scape has freed `grad`.
+"""Makes the uses of `grad` raise that would silently do nothing once scape has freed it.
 
-They are wrapped when the first optimizer with `overlap_backward` is made, and behave as before for
-all other tensors.
+The functions are wrapped when the first optimizer with `overlap_backward` is made, and behave as
+before for all other tensors.
 """
 
 from __future__ import annotations
@@ -10,9 +10,8 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-import warnings
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
 import torch
@@ -22,12 +21,14 @@ from .._torch.internals import current_graph_task
 from .._torch.patches import Patch, never_compile, replace, wrap
 from . import loss_scale
 
-# Accesses to `grad` from these packages cause no warning. They read it routinely, and scape's
+# Accesses to `grad` from these packages are not refused. They read it routinely, and scape's
 # integrations provide what they need.
 _LIBRARIES = {
     *("scape", "torch", "torchtitan", "megatron"),
     *("accelerate", "lightning", "pytorch_lightning", "transformers"),
 }
+# The exceptions: these functions of torch's are there to change gradients.
+_CHANGE_GRADIENTS = {"clip_grad_norm_", "clip_grad_value_", "zero_grad"}
 
 
 class GradientConsumer(Protocol):
@@ -36,13 +37,10 @@ class GradientConsumer(Protocol):
     def is_in_step(self, key: int) -> bool: ...
     def has_taken(self, key: int) -> bool: ...
     def on_cleared(self, key: int, to_none: bool, call: str) -> None: ...
-    def on_missed(self) -> None: ...
-    def on_replaced(self, key: int) -> None: ...
     def register_before_own(self, key: int, register: Callable[[], Any]) -> Any: ...
-    def gradients_taken(self) -> int: ...
-    def on_started_pass(self, loss: torch.Tensor | None) -> None: ...
+    def on_started_pass(self) -> None: ...
     def on_finished_pass(self) -> None: ...
-    def on_failed_pass(self, error: BaseException, taken_before: int) -> None: ...
+    def on_failed_pass(self) -> None: ...
 
 
 consumers: weakref.WeakSet[GradientConsumer] = weakref.WeakSet()
@@ -52,10 +50,8 @@ consumer_of: weakref.WeakValueDictionary[int, GradientConsumer] = weakref.WeakVa
 @functools.cache
 def install() -> None:
     register_optimizer_step_pre_hook(_refuse_other_step)
-    wrap(Patch.CLIP, _clip)
     wrap(Patch.RUN_BACKWARD, _run_backward)
     wrap(Patch.MODULE_ZERO_GRAD, _zero_grad)
-    wrap(Patch.OPTIMIZER_ZERO_GRAD, _zero_grad)
     wrap(Patch.REGISTER_HOOK, _register_hook)
 
 
@@ -82,52 +78,31 @@ def _refuse_other_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
         )
 
 
-def _clip(clip: Callable[..., Any], parameters: Any, *args: Any, **kwargs: Any) -> Any:
-    tensors = [parameters] if torch.is_tensor(parameters) else list(parameters)
-    if _any_in_step(tensors):
-        raise RuntimeError(
-            "scape: with overlap_backward the gradients are freed during the backward pass, so "
-            "clip_grad_norm_ sees none; remove it and pass max_grad_norm to the optimizer"
-        )
-    return clip(tensors, *args, **kwargs)
-
-
 def _run_backward(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Runs a backward pass, and tells the consumers how it ended. Final callbacks cannot do this:
     autograd skips them after an exception, and compiled autograd never runs them."""
-    before = [(weakref.ref(consumer), consumer.gradients_taken()) for consumer in consumers]
-    if current_graph_task() < 0:
-        _report_start(args[0] if args else ())
+    is_outermost = current_graph_task() < 0
+    _notify("on_started_pass", is_outermost)
     try:
         result = run(*args, **kwargs)
-    except BaseException as error:
-        if current_graph_task() < 0:
+    except BaseException:
+        if is_outermost:
             loss_scale.forget()
-        for consumer, taken in before:
-            _report_failure(consumer(), error, taken)
+        _notify("on_failed_pass")
         raise
-    for each in list(consumers) if current_graph_task() < 0 else ():
-        each.on_finished_pass()
+    _notify("on_finished_pass", is_outermost)
     return result
 
 
-def _report_start(outputs: Sequence[Any]) -> None:
-    """Gives the consumers the loss of a backward pass, or None unless it is one plain number."""
-    first: Any = outputs[0] if len(outputs) == 1 else None
-    loss = first.detach() if type(first) is torch.Tensor and first.numel() == 1 else None
-    for consumer in consumers:
-        consumer.on_started_pass(loss)
-
-
-def _report_failure(consumer: GradientConsumer | None, error: BaseException, taken: int) -> None:
-    """This is a separate function so that the traceback does not keep `consumer` alive."""
-    if consumer is not None:
-        consumer.on_failed_pass(error, taken)
+def _notify(event: str, applies: bool = True) -> None:
+    """This is a separate function so that a traceback keeps no consumer alive."""
+    for consumer in [*consumers] if applies else ():
+        getattr(consumer, event)()
 
 
 def _zero_grad(zero_grad: Callable[..., None], self: Any, set_to_none: bool = True) -> None:
     if not torch.compiler.is_compiling() or _has_consumer(self):
-        _report_cleared(self, set_to_none)
+        report_cleared(self, set_to_none)
     zero_grad(self, set_to_none)
 
 
@@ -139,7 +114,8 @@ def _has_consumer(owner: Any) -> bool:
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
-def _report_cleared(owner: Any, to_none: bool) -> None:
+def report_cleared(owner: Any, to_none: bool) -> None:
+    """Call it before the zero_grad() of a module or an optimizer. It may raise RuntimeError."""
     call = f"{type(owner).__name__}.zero_grad()"
     for key in map(id, _parameters(owner)) if consumer_of else ():
         if (consumer := consumer_of.get(key)) is not None:
@@ -157,73 +133,43 @@ class _WatchedGrad(property):
 
 
 def watch_grad(kind: type[torch.Tensor]) -> None:
-    """Wraps the `grad` property of the tensor class `kind`.
-
-    Assignments are reported to the consumer that took the old gradient, which could not detect them
-    otherwise. A script gets a warning if it reads a gradient that was already taken, as in `if
-    p.grad is not None: p.grad.zero_()`.
-    """
+    """Wraps the `grad` property of the tensor class `kind`, so that a script cannot read or replace
+    a gradient that was already taken, as in `if p.grad is not None: p.grad.zero_()`."""
     grad = inspect.getattr_static(kind, "grad")
     if isinstance(grad, _WatchedGrad):
         return
-    seen_empty = 0  # the id of the tensor that a script has last found without a gradient
 
     def read(tensor: torch.Tensor) -> torch.Tensor | None:
-        nonlocal seen_empty
         value: torch.Tensor | None = grad.__get__(tensor)
-        if value is None and _clips_taken_gradient(id(tensor)):
-            raise RuntimeError(
-                "scape: with overlap_backward the gradients are freed during the backward pass, so "
-                "clip_grad_value_ sees none. Pass max_grad_norm to the optimizer instead, or clamp "
-                "each rank's gradient in a hook: p.register_hook(lambda g: g.clamp(-limit, limit))"
-                ". With a GradScaler, multiply that limit by scaler.get_scale()"
-            )
-        if value is None and _script_misses_gradient(id(tensor)):
-            seen_empty = id(tensor)
-            consumer_of[seen_empty].on_missed()
-            warnings.warn(
-                "scape: grad is None here, because overlap_backward has added it to the "
-                "error-feedback residual. Unless you clear it, it will be part of the next step, "
-                "whatever this code means to do with it; read or change gradients in their own "
-                "hooks",
-                stacklevel=2,
-            )
+        if value is None:
+            _expect_kept(id(tensor))
         return value
 
     def assign(tensor: torch.Tensor, value: torch.Tensor | None = None) -> None:
-        nonlocal seen_empty
+        if value is not None:
+            _expect_kept(id(tensor))
+        elif (consumer := consumer_of.get(id(tensor))) is not None:
+            consumer.on_cleared(id(tensor), to_none=True, call="setting grad to None")
         grad.__set__(tensor, value)
-        key = id(tensor)
-        if value is None and (consumer := consumer_of.get(key)) is not None:
-            consumer.on_cleared(key, to_none=True, call="setting grad to None")
-        # A script that assigns right after reading None is accumulating by hand, not replacing.
-        elif key != seen_empty and _script_misses_gradient(key):
-            consumer_of[key].on_replaced(key)
-        seen_empty = 0
 
-    never_compile(read, assign, _is_taken, _clips_taken_gradient, _script_misses_gradient)
+    never_compile(read, assign, _expect_kept)
     replace(Patch.GRAD, _WatchedGrad(read, assign, assign, grad.__doc__), subclass=kind)
 
 
-def _is_taken(key: int) -> bool:
-    return (consumer := consumer_of.get(key)) is not None and consumer.has_taken(key)
-
-
-def _clips_taken_gradient(key: int) -> bool:
-    """Returns whether scape has taken this tensor's gradient, and clip_grad_value_ reads it. That
-    function calls nothing that a patch could wrap, and scripts import it by name."""
-    if not _is_taken(key):
-        return False
-    # Before Python 3.12, the list comprehension that reads the gradients has a frame of its own.
-    frames = sys._getframe(2), sys._getframe(2).f_back
-    return any(frame and frame.f_code.co_name == "clip_grad_value_" for frame in frames)
-
-
-def _script_misses_gradient(key: int) -> bool:
-    """Returns whether scape has taken this tensor's gradient, and the code that accesses `grad` is
-    the user's script rather than one of _LIBRARIES."""
-    if not _is_taken(key):
-        return False
+def _expect_kept(key: int) -> None:
+    """Raises RuntimeError if scape has taken this tensor's gradient, and the code that accesses
+    `grad` would miss it."""
+    if (consumer := consumer_of.get(key)) is None or not consumer.has_taken(key):
+        return
+    frame = sys._getframe(2)
     # A frame without a module name belongs to code that torch has generated.
-    module = sys._getframe(2).f_globals.get("__name__", "torch")
-    return module.partition(".")[0] not in _LIBRARIES
+    package = frame.f_globals.get("__name__", "torch").partition(".")[0]
+    # Before Python 3.12, a list comprehension has a frame of its own.
+    callers = (each.f_code.co_name for each in (frame, frame.f_back) if each is not None)
+    function = next((name for name in callers if name in _CHANGE_GRADIENTS), None)
+    if package not in _LIBRARIES or (package == "torch" and function):
+        raise RuntimeError(
+            f"scape: {function or 'the script'} uses grad, which overlap_backward has sent and "
+            "freed during the backward pass. Clip with max_grad_norm, read or change gradients in "
+            "p.register_hook, or leave overlap_backward off"
+        )

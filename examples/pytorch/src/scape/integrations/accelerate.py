@@ -235,7 +235,6 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 if not self.sync_gradients:
                     stack.enter_context(prepared.optimizer.no_sync())
             super().backward(loss, **kwargs)
-        self._watch_gradients()
         for model in list(self._without_optimizer):
             if all(p.grad is None for p in model.parameters()):
                 continue
@@ -247,15 +246,6 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 raise RuntimeError(problem)
             warnings.warn(problem, stacklevel=2)
             self._without_optimizer.remove(model)
-
-    def unscale_gradients(self, optimizer: Any = None) -> None:
-        super().unscale_gradients(optimizer)
-        if self.scaler is not None:
-            self._watch_gradients()
-
-    def _watch_gradients(self) -> None:
-        for prepared in self._prepared_optimizers():
-            prepared.clipping.watch()
 
     def clip_grad_norm_(
         self, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: float = 2
@@ -272,7 +262,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                     "scape: with overlap_backward the gradients of unfinished accumulation cannot "
                     "be clipped; call clip_grad_norm_ only if accelerator.sync_gradients"
                 )
-            return super().clip_grad_norm_(tensors, max_norm, norm_type)
+            norm = super().clip_grad_norm_(tensors, max_norm, norm_type)
+            _frameworks.local_clipping.forget(tensors)
+            return norm
         if float(norm_type) != 2:
             raise ValueError(f"scape: norm_type is {norm_type}, but only the 2-norm can be clipped")
         given = {p for p in tensors if p.requires_grad}
@@ -391,9 +383,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self._deliver()
         super().end_training()
 
-    def _deliver(self) -> None:
+    def _deliver(self, keeps_weights: bool = False) -> None:
         for prepared in self._prepared_optimizers():
-            _frameworks.deliver_at_end(prepared.optimizer)
+            _frameworks.deliver_at_end(prepared.optimizer, keeps_weights)
 
     def _optimizer_files(
         self, folder: rank_files.Location

@@ -39,20 +39,6 @@ STRATEGY_ARGUMENTS = (
 )
 
 
-def _deliver_keeping_zeros(optimizer: SparseOptimizer) -> None:
-    """Applies the pending delayed weight update, but keeps pruned (zero) weights at zero.
-
-    After an early stop, the pruning hooks have already run, and cannot be called again outside
-    their batch. A tensor that is entirely zero counts as untrained rather than pruned.
-    """
-    groups = optimizer.param_groups if _frameworks.in_flight(optimizer) else []
-    weights = [p.detach() for group in groups for p in group["params"] if p.requires_grad]
-    pruned = [(weight, weight == 0) for weight in weights if weight.any() and not weight.all()]
-    _frameworks.deliver_at_end(optimizer)
-    for weight, zeros in pruned:
-        weight.masked_fill_(zeros, 0)
-
-
 class ScapeStrategy(CheckpointingStrategy):
     """DDPStrategy with scape in place of DDP and AdamW.
 
@@ -61,8 +47,7 @@ class ScapeStrategy(CheckpointingStrategy):
 
     Args:
         **options: keyword arguments of scape.SparseAdamW, such as `density=0.05`. Without `recipe`,
-            `damping`, `ramp_steps` and `delay`, a sparse run gets the recommended recipe, except
-            for `overlap_backward`.
+            `damping`, `ramp_steps` and `delay`, a sparse run gets the recommended recipe.
             `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=False` each
             rank writes its part of the optimizer's state beside the .ckpt file. DDPStrategy's
             arguments for launching, such as `timeout` and `start_method`, are passed on.
@@ -77,6 +62,7 @@ class ScapeStrategy(CheckpointingStrategy):
         self._clippings: dict[SparseOptimizer, DeferredClipping] = {}
         # The optimizers that this strategy created from AdamWs, not those that the script built.
         self._converted: list[SparseOptimizer] = []
+        self._is_shown = False  # whether the weights were validated or saved after the last step
         super().__init__(self._conversion.consolidate, **launch)
 
     @classmethod
@@ -135,11 +121,20 @@ class ScapeStrategy(CheckpointingStrategy):
     def _end_run(self) -> None:
         """Applies pending weight updates before callbacks save or replace the weights in
         on_train_end. The strategy's own on_train_end would be too late, since it runs last.
+        After an early stop, weights that were validated or saved stay as they are.
         """
         for optimizer in self._clippings:
-            _deliver_keeping_zeros(optimizer)
+            _frameworks.deliver_at_end(optimizer, keeps_weights=self._is_shown)
         loop = self.lightning_module.trainer.fit_loop
         type(loop).on_run_end(loop)
+
+    def on_validation_start(self) -> None:
+        self._is_shown = True
+        super().on_validation_start()
+
+    def save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        self._is_shown = True
+        super().save_checkpoint(*args, **kwargs)
 
     def configure_ddp(self) -> None:
         """Leaves the model unwrapped."""
@@ -230,11 +225,6 @@ class ScapeStrategy(CheckpointingStrategy):
         with allowing_gradients():
             return self._clippings[unwrapped(optimizer)].norm()
 
-    def post_backward(self, closure_loss: torch.Tensor) -> None:
-        if self._scaler is None:  # with a scaler, unscaling would be mistaken for clipping
-            for clipping in self._clippings.values():
-                clipping.watch()
-
     def optimizer_step(
         self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any
     ) -> Any:
@@ -251,7 +241,7 @@ class ScapeStrategy(CheckpointingStrategy):
             return closure()
         self._clippings[optimizer].check()
         result = super().optimizer_step(optimizer, closure, model, **kwargs)
-        self._clippings[optimizer].warn_if_clipped_locally()
+        self._is_shown = False
         self._clippings[optimizer].finish()
         # Apply the last delayed weight update before Lightning validates and saves.
         if _frameworks.in_flight(optimizer) and self._is_last_step():

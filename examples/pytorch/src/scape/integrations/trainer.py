@@ -3,9 +3,7 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,42 +18,25 @@ from .. import _frameworks
 from .._frameworks import rank_files, restore_rank_local, warn_of_rank_0
 from ._shared.conversion import Conversion, repoint
 from ._shared.device_waits import is_frequent, warn_of_device_wait
-from ._shared.freed_gradients import allowing_gradients, refusing_gradients
+from ._shared.freed_gradients import refusing_gradients
 from ._shared.prepared_optimizer import PreparedOptimizer
 from .accelerate import Accelerator, refuse_parallelism
 
 __all__ = ["Trainer"]
 
 EVENTS_WITH_GRADIENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
-_EVENTS_AFTER_STEP = ("on_optimizer_step", "on_step_end")
 
 
 class GuardedCallbacks(CallbackHandler):  # type: ignore[misc]
-    def call_event(self, event: str, *args: Any, **kwargs: Any) -> Any:
+    def call_event(self, event: str, args: Any, state: Any, *others: Any, **more: Any) -> Any:
         sparse = getattr(self.optimizer, "optimizer", None)
+        # The last step's callbacks may edit the weights, so they get the final ones.
+        is_last = event == "on_optimizer_step" and state.global_step + 1 >= state.max_steps
+        if is_last and isinstance(self.optimizer, PreparedOptimizer):
+            _frameworks.deliver_at_end(self.optimizer.optimizer)
         optimizers = [sparse] if event in EVENTS_WITH_GRADIENTS else []
         with refusing_gradients(optimizers, f"a callback's {event}"):
-            if event in _EVENTS_AFTER_STEP and isinstance(self.optimizer, PreparedOptimizer):
-                return self._call_after_step(event, *args, **kwargs)
-            return super().call_event(event, *args, **kwargs)
-
-    def _call_after_step(self, event: str, args: Any, state: Any, control: Any, **more: Any) -> Any:
-        """Runs the callbacks that follow a step, which may edit the weights, as pruning does.
-
-        In the last step, the delayed weight update is applied before they run. After an early stop
-        it is applied later, so deliver() then reruns the callbacks that wrote to the weights.
-        """
-        sparse = self.optimizer.optimizer
-        if event == "on_optimizer_step" and state.global_step + 1 >= state.max_steps:
-            with allowing_gradients():
-                _frameworks.deliver_at_end(sparse)
-        for callback in self.callbacks:
-            single = copy.copy(self)
-            single.callbacks = [callback]
-            call = partial(CallbackHandler.call_event, single, event, args, state, control, **more)
-            is_built_in = type(callback).__module__.startswith("transformers.")
-            control = call() if is_built_in else _frameworks.run_step_hook(sparse, call)
-        return control
+            return super().call_event(event, args, state, *others, **more)
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]
@@ -69,8 +50,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     Args:
         scape: keyword arguments of scape.SparseAdamW, such as {"density": 0.05}. Without `recipe`,
-            `damping`, `ramp_steps` and `delay`, a sparse run gets the recommended recipe, except
-            for `overlap_backward`.
+            `damping`, `ramp_steps` and `delay`, a sparse run gets the recommended recipe.
             `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` one file
             holds the optimizer's state, in place of one per rank.
     """
@@ -78,6 +58,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def __init__(self, *args: Any, scape: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
         self._conversion = Conversion(scape)
         self._new_folder: Path | None = None  # the folder that the running save creates, if any
+        self._shown_step: int | None = None  # the last step whose weights were evaluated or saved
         if "max_grad_norm" in (scape or {}):
             raise ValueError("scape: set max_grad_norm in TrainingArguments")
         super().__init__(*args, **kwargs)
@@ -103,7 +84,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def set_initial_training_values(self, *args: Any, **kwargs: Any) -> Any:
         optimizer = self.optimizer
         if isinstance(optimizer, PreparedOptimizer) and optimizer.clipping.has_taken_gradients():
-            optimizer.optimizer.zero_grad()  # the previous run was interrupted in mid-step
+            optimizer.optimizer.zero_grad()  # It raises: the previous run ended in mid-step.
+        self._shown_step = None
         values = super().set_initial_training_values(*args, **kwargs)
         self.accelerator._total_steps = values[-1]
         self.accelerator._max_grad_norm = self.args.max_grad_norm
@@ -116,7 +98,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Applies the delayed weight update before the final save and evaluation. A run that stops
-        early may be resumed, so its checkpoint keeps the update pending.
+        early may be resumed, so its checkpoint keeps the update pending, and the model stays as it
+        was saved or evaluated.
         """
         interval = self.args.torch_empty_cache_steps
         if is_frequent(interval) and isinstance(self.optimizer, PreparedOptimizer):
@@ -124,10 +107,12 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             warn_of_device_wait(self.optimizer.optimizer, setting, "raise it, or leave it unset")
         if self.state.global_step >= self.state.max_steps:
             self.accelerator._deliver()
+        if self.control.should_evaluate or self.control.should_save:
+            self._shown_step = self.state.global_step
         return super()._maybe_log_save_evaluate(*args, **kwargs)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
-        self.accelerator._deliver()
+        self.accelerator._deliver(keeps_weights=self._shown_step == self.state.global_step)
         return super()._finalize_training(*args, **kwargs)
 
     def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> Any:

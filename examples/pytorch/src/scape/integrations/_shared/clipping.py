@@ -15,7 +15,6 @@ import torch
 
 from ... import _frameworks
 from ..._frameworks import GradientWatch
-from ..._torch import internals
 from ...optimizer import SparseOptimizer
 
 
@@ -35,8 +34,7 @@ class DeferredClipping:
         self._limit: float | None = None  # the limit in effect while a request is pending
         self._own_limit: float | None = None
         self._gradients = GradientWatch(optimizer)
-        self._watched: tuple[torch.Tensor, int] | None = None
-        self._warned = self._warned_of_spikes = False
+        self._warned_of_spikes = False
 
     def parameters(self) -> list[torch.Tensor]:
         """Returns the parameters whose gradients the step clips."""
@@ -146,7 +144,7 @@ class DeferredClipping:
         """
         if self._limit is not None and self._optimizer.max_grad_norm == self._limit:
             self._optimizer.max_grad_norm = self._own_limit
-        self._limit = self._norm = self._watched = None
+        self._limit = self._norm = None
         self._gradients.release()
 
     def close(self) -> None:
@@ -168,25 +166,3 @@ class DeferredClipping:
                 "a backward pass adds to gradients that were to be clipped. scape clips in the "
                 "step, so the limit applies to their sum; clip after the last backward pass",
             )
-
-    def watch(self) -> None:
-        """Records a gradient's version counter, to detect later in-place edits. Call it after the
-        backward pass and after unscaling.
-        """
-        groups = self._optimizer.param_groups
-        gradients = (p.grad for group in groups for p in group["params"] if p.grad is not None)
-        gradient = next(gradients, None)
-        self._watched = None if gradient is None else (gradient, internals.version_of(gradient))
-
-    def warn_if_clipped_locally(self) -> None:
-        """Warns once if gradients were changed in place since `watch`."""
-        watched, self._watched = self._watched, None
-        if watched is None or self._warned or internals.version_of(watched[0]) == watched[1]:
-            return
-        self._warned = True
-        warnings.warn(
-            "scape: gradients were changed between backward and step, where they are each rank's "
-            "own and not yet averaged. If that was torch's clip_grad_norm_, the result differs "
-            "from DDP's: use the framework's clipping instead",
-            stacklevel=3,
-        )

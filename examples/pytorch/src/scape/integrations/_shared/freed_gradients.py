@@ -31,7 +31,6 @@ class _Guard(TorchFunctionMode):  # type: ignore[misc]
         return function(*args, **kwargs or {})
 
     def _expect_kept(self, tensor: torch.Tensor) -> None:
-        # A callback that skips the step by zero_grad() has emptied it, and misses no gradient.
         for optimizer in filter(_frameworks.in_step, self._optimizers):
             name = _frameworks.synced_name(optimizer, tensor)
             if name is not None and tensor.requires_grad:

@@ -28,14 +28,14 @@ def pop_optimizer_class(options: dict[str, Any]) -> type[SparseOptimizer]:
 
 def set_recipe(options: dict[str, Any], delivers: bool, obstacles: Mapping[str, str]) -> None:
     """Gives a sparse run the recommended recipe, unless its options choose a rule for it. That
-    default lacks the overlap, since callbacks read the gradients. It has the delay only if the
-    framework `delivers` the last step. Any recipe leaves off the parts in `obstacles`.
+    default has the delay only if the framework `delivers` the last step. Any recipe leaves off the
+    parts in `obstacles`.
     """
     has_rule = options.get("ramp_steps") is not None or options.keys() & {"damping", "delay"}
     if options.get("recipe") is not None:
         options["recipe"] = Preset(options["recipe"], obstacles)
     elif not (has_rule or "recipe" in options):
-        unasked = ["overlap_backward", *([] if delivers else ["delay", "transport"])]
+        unasked = [] if delivers else ["delay", "transport"]
         lacking = {**obstacles, **dict.fromkeys(unasked, "")}
         options["recipe"] = Preset("recommended", lacking, is_default=True)
 

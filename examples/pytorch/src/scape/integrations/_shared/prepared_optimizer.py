@@ -37,11 +37,9 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
         if not self.gradient_state.sync_gradients:
             return
         self.clipping.check()
-        self.clipping.warn_if_clipped_locally()
-        only_step_can_tell = self.optimizer.overlap_backward or _frameworks.delays(self.optimizer)
-        only_step_can_tell |= _frameworks.is_joinable(self.optimizer)
         super().step(closure)
-        if self.scaler is not None and only_step_can_tell:
+        # Under Join, only the step can tell of another rank's overflow.
+        if self.scaler is not None and _frameworks.is_joinable(self.optimizer):
             self._is_overflow = bool(_frameworks.skipped(self.optimizer))
         elif self._is_overflow:
             self._left_out += 1

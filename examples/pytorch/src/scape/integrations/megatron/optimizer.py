@@ -167,7 +167,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         owners = {p: s.optimizer for s in self._sections if s.optimizer for p in s.parameters()}
         self._handover = Handover(chunks, {p: owners[p] for p in early if overlaps})
         self.optimizer.register_step_pre_hook(self._handover.begin_step)
-        _frameworks.after_each_step(self.optimizer, self._handover.end_step)
+        self.optimizer.register_step_post_hook(self._handover.end_step)
         self._loss_scale = torch.ones(1, device=dense.parameters()[0].device)
         self._all_ranks = first.dp_cp_group, first.tp_group, first.pp_group
         self._clip_grad, self._just_loaded = config.clip_grad, True

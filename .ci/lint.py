@@ -116,7 +116,8 @@ class ClangTidy:
         folders = [*INCLUDE_FOLDERS, str(WORK)]
         system = [*self.mpi, "/usr/include/eigen3"]
         macros = ["DOCTEST_CONFIG_SUPER_FAST_ASSERTS", "OMPI_SKIP_MPICXX", "MPICH_SKIP_MPICXX"]
-        macros.append("EIGEN_STACK_ALLOCATION_LIMIT=1048576")  # as in examples/CMakeLists.txt
+        # examples/CMakeLists.txt defines these two.
+        macros += ["EIGEN_STACK_ALLOCATION_LIMIT=1048576", 'SCAPE_EXAMPLES_CORPUS=""']
         language = ["-xc", "-std=gnu99"] if file.endswith(".c") else ["-xc++", "-std=c++20"]
         if self.cuda:
             system += [f"{self.cuda}/include", f"{self.cuda}/include/cccl"]

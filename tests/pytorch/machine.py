@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import os
 
+import pytest
 import torch
 
 # Makes torch.cuda.is_available(), which frameworks call on import, leave CUDA uninitialized.
@@ -18,6 +19,10 @@ os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
 BACKENDS = {"cpu": "gloo", "cuda": "nccl"}
 _EMULATED = "libgpuless" in os.environ.get("LD_PRELOAD", "")
 _device = torch.device("cpu")
+
+fsdp2_averages = pytest.mark.skipif(
+    torch.__version__ < "2.8", reason="torch 2.7's FSDP2 cannot average gradients over gloo"
+)
 
 
 def device() -> torch.device:

@@ -4,6 +4,7 @@
 import inspect
 import itertools
 
+import machine
 import pytest
 import scape
 import torch
@@ -184,6 +185,7 @@ def refuse_all():
             Job(mesh, features, on_one_layer=relation == "for").train()
 
 
+@machine.fsdp2_averages
 def test_every_row_is_refused(ranks):
     expect_a_case_per_row("PyTorch", MESSAGES)
     ranks(4, refuse_all)

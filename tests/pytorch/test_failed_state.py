@@ -392,6 +392,7 @@ def on_default_group(folder, before, whole, index):
 
 @pytest.mark.gloo_only("it replaces the default group by one of gloo")
 @pytest.mark.parametrize("regroups", [False, True])
+@pytest.mark.skipif(torch.__version__ < "2.8", reason="torch 2.7's DCP hangs on a subgroup")
 def test_states_need_no_default_group_of_all_replicas(ranks, tmp_path, regroups):
     saved, _ = ranks(2, on_own_group, tmp_path, regroups)
     ranks(3, on_default_group, tmp_path, *saved)

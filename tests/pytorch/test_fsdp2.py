@@ -52,6 +52,7 @@ def against_hybrid_sharding() -> float:
     return max((p.full_tensor() - q.full_tensor()).abs().max().item() for p, q in pairs)
 
 
+@machine.fsdp2_averages
 def test_at_density_1_it_is_hybrid_sharding(ranks):
     assert all(difference < 1e-6 for difference in ranks(4, against_hybrid_sharding))
 

@@ -218,5 +218,6 @@ def sharded_spike():
 
 
 @on_host
+@machine.fsdp2_averages
 def test_with_fsdp2(ranks):
     ranks(4, sharded_spike)

@@ -170,6 +170,8 @@ def with_fsdp2():
         uneven(edit, is_sharded=True)
 
 
-@pytest.mark.parametrize("case", [with_fsdp2, with_nodes])
+@pytest.mark.parametrize(
+    "case", [pytest.param(with_fsdp2, marks=machine.fsdp2_averages), with_nodes]
+)
 def test_on_four_ranks(ranks, case):
     ranks(4, case)

@@ -115,6 +115,7 @@ def tensor_parallel(folder, fsdp):
 
 
 @pytest.mark.parametrize("fsdp", [1, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.skipif(torch.__version__ < "2.16", reason="needs torch to flatten nested states")
 def test_tensor_and_sequence_parallelism_have_one_norm_and_skip(ranks, tmp_path, fsdp):
     ranks(4 * fsdp, tensor_parallel, tmp_path, fsdp)
 
@@ -196,5 +197,6 @@ def fsdp2_misuse(folder):
         dcp.load({"optimizer": ours(model, process_group=group)}, checkpoint_id=folder)
 
 
+@machine.fsdp2_averages
 def test_fsdp2_left_on_swapped_in_or_resharded(ranks, tmp_path):
     ranks(4, fsdp2_misuse, tmp_path)

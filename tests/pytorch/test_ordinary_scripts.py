@@ -128,6 +128,18 @@ def test_a_batch_that_the_scaler_skipped_never_reaches_the_weights(ranks, option
     ranks(2, skipped_batches, options, unscales)
 
 
+def overflows_everywhere():
+    optimizer = ours(model := mlp(), RECIPE)
+    (loss(model, 0) * math.nan).backward()
+    with no_warning():
+        optimizer.step()
+    assert optimizer.report()["skipped"]
+
+
+def test_gradients_that_are_all_nan_do_not_count_as_averaged(ranks):
+    ranks(2, overflows_everywhere)
+
+
 def leftover_clipping():
     optimizer = ours(model := mlp(), RECIPE)
     loss(model, 0).backward()

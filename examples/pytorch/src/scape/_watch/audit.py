@@ -33,8 +33,8 @@ READ_LAG = 3  # The host reads a GPU's flag this many steps late, so that it nee
 OFFLOADED = -(1 << 64)  # Replaces the checksum or fingerprint of a tensor that is not in memory.
 _EDIT_ALIKE = (
     "Each rank has its own gradients, so a method that edits weights by them, as AdaLoRA does, "
-    "must first average them with dist.all_reduce(p.grad, dist.ReduceOp.AVG). Make every other edit "
-    "on all ranks alike"
+    "must first average them with dist.all_reduce(p.grad, dist.ReduceOp.AVG). Make every other "
+    "edit on all ranks alike"
 )
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 
@@ -79,6 +79,10 @@ def fingerprint(tensor: torch.Tensor) -> int:
     if absence(tensor):
         return OFFLOADED
     return zlib.crc32(as_bytes(local(tensor).to_dense()).cpu().numpy())
+
+
+def _is_finite(tensor: torch.Tensor) -> bool:
+    return bool(local(tensor).to_dense().isfinite().all())
 
 
 def _round_norm(gradients: Sequence[torch.Tensor]) -> float | None:
@@ -283,7 +287,7 @@ class Audit:
                 "no parameter has a gradient on any rank, so this step trains nothing; with FSDP2 "
                 "on a 2-D mesh, do not turn its all-reduce off, but shard over the inner dimension"
             )
-        elif any(sums) and self._replicas.size > 1:
+        elif any(sums) and self._replicas.size > 1 and all(map(_is_finite, gradients)):
             self.warn(
                 "all ranks have the same gradient. If it was averaged already, all of it still "
                 "crosses the network, which report() does not count: remove "

@@ -40,6 +40,6 @@ def expect_unclipped(tensors: Iterable[torch.Tensor]) -> None:
     if forget(tensors):
         raise RuntimeError(
             "scape: clip_grad_norm_ has clipped this rank's own gradients, where under DDP it "
-            "clips the ranks' mean. Remove it, and pass its limit as max_grad_norm; under a "
-            "framework, use the framework's clipping"
+            "clips the ranks' mean. Remove it, and pass its limit as max_grad_norm; "
+            "gradient_norm() then has the norm. Under a framework, use the framework's clipping"
         )

@@ -328,6 +328,7 @@ def sharded():
 
 
 @on_host
+@machine.fsdp2_averages
 def test_with_fsdp2(ranks):
     ranks(4, sharded)
 

@@ -77,9 +77,9 @@ def more_gradients_than_before():
     optimizer.step()
     with pytest.raises(RuntimeError, match="more gradients in this backward pass"):
         model(checkpoint(model, x, use_reentrant=True)).sum().backward()
-    optimizer.zero_grad()
-    with pytest.warns(match=r"ended early .* more gradients.* skipped"):
-        optimizer.step()
+    with pytest.raises(RuntimeError, match="cannot be dropped"):
+        optimizer.zero_grad()
+    optimizer.step()
 
 
 def with_an_unknown_scale():
@@ -91,9 +91,8 @@ def with_an_unknown_scale():
     optimizer, scaler = ours(model, **OVERLAP), scape.GradScaler(machine.device().type)
     with optimizer.no_sync():
         loss(model, 0).backward()
-    scaler.scale([loss(model, 1)])[0].backward()
-    with pytest.raises(RuntimeError, match="only on what its scale"):
-        scaler.step(optimizer)
+    with pytest.raises(RuntimeError, match="all backward passes of a step or none"):
+        scaler.scale([loss(model, 1)])[0].backward()
 
 
 def replaced():

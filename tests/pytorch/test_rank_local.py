@@ -297,6 +297,7 @@ def load_flattened(model, optimizer, path):
 
 def resume(folder):
     ways = [(save_whole, load_whole), (save_dcp, load_dcp), (save_flattened, load_flattened)]
+    ways = ways[: 2 + (torch.__version__ >= "2.16")]  # Older releases flatten no nested states.
     for o, options in enumerate([{}, {"rank_local": None, "broadcast_buffers": False}]):
         run = started(**options)
         train(*run, 6)

@@ -241,4 +241,6 @@ def requests_of_a_group(is_lazy):
 @pytest.mark.gloo_only
 @pytest.mark.parametrize("is_lazy", [True, False], ids=["lazy", "without lazy_init"])
 def test_a_new_group_makes_no_request_per_peer(ranks, is_lazy):
+    if is_lazy and not c10d.has_lazy_gloo():
+        pytest.skip("this torch's gloo has no lazy_init")
     ranks(4, requests_of_a_group, is_lazy)

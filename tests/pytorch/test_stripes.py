@@ -169,6 +169,8 @@ def one_connection_fails(how):
 
 @pytest.mark.parametrize("how", ["cut", "stalled"])
 def test_one_failed_connection_fails_all_ranks_which_then_regroup(ranks, how):
+    if how == "stalled" and not hasattr(dist, "set_timeout"):
+        pytest.skip("this torch cannot shorten a group's timeout")
     ranks(3, one_connection_fails, how)
 
 

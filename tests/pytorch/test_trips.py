@@ -156,11 +156,9 @@ def test_a_delayed_step_takes_3_one_way_trips_on_any_number_of_ranks(
     marks = replay(logs)
     assert [marks[step] - marks[step - 1] for step in (6, 7)] == [3, 3]
     last_two = logs[1][logs[1].index(("mark", 5)) : logs[1].index(("mark", 7))]
-    messages, short = (
-        sum(what == "send" for what, _ in last_two) / 2,
-        (4 - overlaps) * (count - 1) + 1,
-    )
-    assert messages > short if is_long else messages == short
+    messages = sum(what == "send" for what, _ in last_two) / 2
+    short = 3 * (count - 1) + 1 if overlaps else 4 * (count - 1)
+    assert messages > short if is_long else messages == short, messages
 
 
 def constructors():

@@ -76,9 +76,9 @@ def overflow(folder, framework, mode):
         SCRIPTS[framework](run)
     assert waits.call_count == 2
     assert run.scaler.get_scale() == 512 and same_on_all_ranks(run.weights())
-    assert run.norms[1] == run.norms[2] != run.norms[3] and run.norms.index(0) == w.SAVED_STEP
+    assert run.norms[1] == run.norms[2] != run.norms[3] and 0 not in run.norms, run.norms
     repeated = [step for step in range(1, w.STEPS) if run.lrs[step] == run.lrs[step - 1]]
-    assert repeated == ([] if framework == "Lightning" else [w.SAVED_STEP + 1])
+    assert repeated == ([] if framework == "Lightning" else [w.SAVED_STEP]), (repeated, run.norms)
     resumed = SCRIPTS[framework](w.Run(folder / "b", options, "fp16-scaler", run.folder))
     assert torch.equal(resumed.weights(), run.weights()) and resumed.scaler.get_scale() == 512
 
@@ -87,7 +87,7 @@ def overflow(folder, framework, mode):
 @pytest.mark.gloo_only("tests/pytorch has overflows on GPUs")
 @pytest.mark.parametrize("mode", [{}, OVERLAP])
 @pytest.mark.parametrize("framework", SCRIPTS)
-def test_norms_and_overflows_are_known_one_step_late(launch, framework, mode):
+def test_norms_are_known_one_step_late_and_overflows_at_once(launch, framework, mode):
     launch(overflow, framework, mode)
 
 

@@ -15,6 +15,10 @@ from ...optimizer import SparseOptimizer
 from .clipping import DeferredClipping
 from .conversion import share_loss_scale
 
+# This key counts the steps for which the scaler did not call the optimizer. It is in a parameter
+# group, like a scheduler's `initial_lr`, so that checkpoints keep it.
+_LEFT_OUT = "overflowed_steps"
+
 
 class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
     """The wrapper that `prepare` returns. Its attribute `optimizer` is the SparseOptimizer."""
@@ -27,7 +31,6 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
         self.file_to_load: Path | None = None
         # The run's length. The last step applies its delayed weight update at once.
         self.total_steps: int | None = None
-        self._left_out = 0  # steps for which the scaler did not call the optimizer
 
     def trains(self, model: torch.nn.Module) -> bool:
         own = {id(p) for group in self.param_groups for p in group["params"]}
@@ -38,13 +41,14 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
             return
         self.clipping.check()
         super().step(closure)
+        first = self.param_groups[0]
         # Under Join, only the step can tell of another rank's overflow.
         if self.scaler is not None and _frameworks.is_joinable(self.optimizer):
             self._is_overflow = bool(_frameworks.skipped(self.optimizer))
         elif self._is_overflow:
-            self._left_out += 1
+            first[_LEFT_OUT] = first.get(_LEFT_OUT, 0) + 1
         self.clipping.finish()
-        if _frameworks.calls(self.optimizer) + self._left_out == self.total_steps:
+        if _frameworks.calls(self.optimizer) + first.get(_LEFT_OUT, 0) == self.total_steps:
             self.deliver()
 
     def deliver(self) -> None:

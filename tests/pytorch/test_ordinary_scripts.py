@@ -224,14 +224,14 @@ def test_removing_a_state_cancels_the_pending_update(ranks):
 
 
 def pruning_by_gradients(averages):
-    """As in AdaLoRA. No audit is due between steps 8 and 16."""
+    """As in AdaLoRA. No audit is due between steps 16 and 32."""
     optimizer = ours(model := mlp(), RECIPE)
-    for step in range(15):
+    for step in range(25):
         loss(model, step).backward()
         if averages:
             average([model[0].bias])
         optimizer.step()
-        if step >= 9:
+        if step >= 17:
             importance = model[0].bias.grad.abs()
             model[0].bias.data[importance < importance.median()] = 0
         optimizer.zero_grad()

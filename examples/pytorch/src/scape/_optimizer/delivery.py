@@ -52,6 +52,7 @@ def deliver(training: Training, keeps_all: bool = False) -> None:
         kept = replica.edits.weights.slots if keeps_all else edited_tensors(each)
         keep(kept)
         replica.deliver()
+        replica.edits.warn()
         replica.edits.after_delivery(kept)
     if pending:
         training.replica.end_call()

@@ -168,7 +168,6 @@ def fail_everywhere(replica, log, how, outside=False, **arguments):
 
 def expect_undisturbed(a, b, options):
     right, delay = a.right, options.get("delay", 0)
-    right["scaler"]["_growth_tracker"] -= delay
     assert (a.weights, a.average) == (b.weights, b.average)
     assert a.options == b.options == right["options"]
     assert a.scaler == b.scaler == right["scaler"]

@@ -105,6 +105,7 @@ class Delay:
         has_delivered: whether there is such a step.
         skipped: whether the last step() learned of a skipped step. Each skip is reported once.
         overflowed: whether that call tells a loss scaler to lower its scale.
+        is_prompt: whether `overflowed` is of that call's own gradients.
         sent_bytes, delivered_bytes: the bytes received for audits and buffer broadcasts in the
             steps that `sent` and `delivered` describe.
     """
@@ -154,6 +155,7 @@ class Delay:
         self.sent.zero_()
         self.delivered.copy_(outcome)
         self.skipped = self.overflowed = outcome[0] != 0
+        self.is_prompt = False
 
     def note_delayed(self, received: int, calls: int, overflow: torch.Tensor | None) -> None:
         """Records the previous step's outcome, after its background work has ended and before this
@@ -165,6 +167,7 @@ class Delay:
         """
         self.sent_bytes, self.skipped = received, self.sent[0] != 0
         self.overflowed = self.skipped > self.overflowed if overflow is None else overflow.clone()
+        self.is_prompt = overflow is not None
         self._calls = calls
         self._warning = self._warning or weakref.finalize(self, _warn_of_lost_step, os.getpid())
 

@@ -132,7 +132,11 @@ class Health:
         if not has_outcome or not (skipped or own.row):
             return
         if not own.row and self.is_watched and self.scaler is not None:
-            own = own._replace(scale=self.scaler.get_scale() / self.scaler.get_backoff_factor())
+            # With a delay, the step after the skipped one may have lowered the scale too.
+            delay = replica.delay
+            backoffs = 2 if delay and delay.is_prompt and delay.overflowed else 1
+            lowered = self.scaler.get_backoff_factor() ** backoffs
+            own = own._replace(scale=self.scaler.get_scale() / lowered)
         self._set(replica, own._replace(row=own.row + 1) if skipped else Symptoms())
 
     def expect_sound(self, replica: Replica) -> None:

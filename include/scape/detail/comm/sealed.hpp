@@ -59,8 +59,8 @@ class sealed_collective {
   //! The checksums of outgoing messages will be computed on ctx.stream.
   sealed_collective(caller who, context_type const& ctx, C& comm, seal_alarm const& alarm = {})
       : who_(who), ctx_(ctx), comm_(&comm), rank_(comm.rank()), key_{.alarm = alarm} {}
-  SCAPE_NOINLINE sealed_collective(sealed_collective&&) = default;
-  SCAPE_NOINLINE sealed_collective& operator=(sealed_collective&&) = default;
+  SCAPE_NOINLINE sealed_collective(sealed_collective&&) noexcept = default;
+  SCAPE_NOINLINE sealed_collective& operator=(sealed_collective&&) noexcept = default;
   SCAPE_NOINLINE ~sealed_collective() = default;
 
   //! Starts an in-place all-gather, on the side stream `beside` unless that is null. If the blocks

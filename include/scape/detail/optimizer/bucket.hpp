@@ -76,7 +76,7 @@ struct bucket {
       first[op.size + p] = first[p] + mask_words(l.shard_size(p));
     }
   }
-  SCAPE_COLD bucket(bucket&&) = default;
+  SCAPE_COLD bucket(bucket&&) noexcept = default;
   SCAPE_NOINLINE ~bucket() = default;
 
   [[nodiscard]] std::int64_t end() const noexcept { return begin + layout->size(); }

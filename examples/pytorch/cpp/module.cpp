@@ -14,6 +14,7 @@
 #include "optimizer.hpp"
 #include "rates.hpp"
 #include "reshard.hpp"
+#include "retention.hpp"
 
 namespace nb = nanobind;
 using namespace nb::literals;
@@ -311,6 +312,7 @@ NB_MODULE(_core, m) {
   bind_channels(m);
   bind_division(m);
   bind_rates(m);
+  bind_retention(m);
 #if SCAPE_CUDA
   m.def("flag_nonfinite", &flag_nonfinite);
   m.def("relax_capture_mode", &relax_capture_mode);

@@ -4,7 +4,8 @@
 //! @file
 //! Everything that a framework's binding needs beyond the public headers: the individual phases of
 //! a step, a checkpoint loader, hierarchical sync over the framework's own collectives, the
-//! building blocks of resharding and regrouping, and the rules for channels and a warm-up's memory.
+//! building blocks of resharding and regrouping, and the rules for channels, a warm-up's memory
+//! and the checkpoints to keep.
 
 #include <array>
 #include <cstddef>
@@ -20,6 +21,7 @@
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
 #include <scape/detail/checkpoint/residual_mean.hpp>
+#include <scape/detail/checkpoint/retention.hpp>
 #include <scape/detail/comm/channel_count.hpp>
 #include <scape/detail/embedding/embedded_node.hpp>
 #include <scape/detail/optimizer/warm_up_sizes.hpp>

@@ -2,14 +2,13 @@
 #pragma once
 
 //! @file
-//! Names and lists checkpoint files, and decides which of them a training run may delete.
+//! Names and lists checkpoint files.
 
 #include <algorithm>
 #include <charconv>
 #include <cstddef>
 #include <cstdint>
 #include <filesystem>
-#include <limits>
 #include <map>
 #include <memory>
 #include <optional>
@@ -23,33 +22,10 @@
 #include <scape/checkpoint_set.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
 #include <scape/detail/checkpoint/migrations/runless_sets.hpp>
+#include <scape/detail/checkpoint/retention.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
-
-//! For each set, the ranks whose files exist.
-using checkpoint_files = std::map<checkpoint_set, std::set<int>>;
-
-struct checkpoint_run {
-  std::int64_t number = 0;  //!< 0 until the run begins
-  std::uint32_t id = 0;
-  checkpoint_set loaded = {};  //!< the checkpoint from which the run resumed
-  checkpoint_files seen = {};  //!< the files that were in the folder when the run began
-  bool migrated = false;       //!< the training has loaded a set of migrations/runless_sets.hpp
-  std::int64_t saved = 0;      //!< the last step that the run saved
-  std::uint64_t job = 0;       //!< the lineage's id of the ranks that saved it
-
-  [[nodiscard]] bool owns(checkpoint_set const& set) const noexcept {
-    return number > 0 && set.run == number && set.id == id;
-  }
-  //! Whether this run may delete `set`: either the run wrote it, or it has gained no file since the
-  //! run began. A runless set may be deleted only if this training resumed from one.
-  [[nodiscard]] bool may_delete(checkpoint_set const& set, std::set<int> const& ranks) const {
-    if (migrations::is_runless(set) && !migrated) return false;
-    auto const before = seen.find(set);
-    return owns(set) || (before != seen.end() && std::ranges::includes(before->second, ranks));
-  }
-};
 
 //! An optimizer's run in each checkpoint folder. The optimizer stores this record, so that a newly
 //! constructed checkpoint_directory continues the same run.
@@ -99,11 +75,6 @@ inline constexpr std::string_view first_save_marker = "first-save-in-progress";
   return valid ? std::optional(std::pair(set, rank)) : std::nullopt;
 }
 
-[[nodiscard]] inline bool is_complete(checkpoint_set const& set,
-                                      std::set<int> const& ranks) noexcept {
-  return std::ssize(ranks) == set.ranks;
-}
-
 struct checkpoint_listing {
   checkpoint_files sets;
   std::vector<std::filesystem::path> unfinished;  //!< temporary files of other runs
@@ -112,12 +83,8 @@ struct checkpoint_listing {
 
   //! The complete sets up to step `last`, oldest first.
   [[nodiscard]] std::vector<checkpoint_set> complete(
-      std::int64_t last = std::numeric_limits<std::int64_t>::max()) const {
-    std::vector<checkpoint_set> result;
-    for (auto const& [set, ranks] : sets) {
-      if (is_complete(set, ranks) && set.step <= last) result.push_back(set);
-    }
-    return result;
+      std::int64_t last = any_checkpoint_step) const {
+    return complete_sets(sets, last);
   }
 
   //! For a folder without a complete set, describes the sign that it once held a checkpoint, such

@@ -8,6 +8,7 @@
 //! Site 0 is the primary: it starts alone, and goes on alone if contact is lost. Site 1 knocks at
 //! its door, and exits if contact is lost. So a split network never leaves two trainings.
 
+#include <algorithm>
 #include <atomic>
 #include <chrono>
 #include <cstdio>
@@ -84,8 +85,14 @@ class membership {
     if (current != nullptr) current->abort(why.what());  // Its end must not wait for lost ranks.
     if (!is_primary() || sites_ == 1) throw;
     if (given_.local_rank == 0) std::printf("%s\n", why.what());
-    sites_ = 1;
-    has_changed_ = true;
+    go_on_alone(false);
+  }
+  //! Call it after the last step. The other site may have been lost so late that only some ranks
+  //! have noticed. It then returns false, and this rank must go on with them.
+  [[nodiscard]] bool agree_on_end(scape::gloo_communicator& current) {
+    if (!is_primary() || sites_ == 1 || go_on_alone(true)) return true;
+    current.abort("the other site was lost in the last step");
+    return false;
   }
 
  private:
@@ -94,6 +101,13 @@ class membership {
 
   [[nodiscard]] std::string address(int offset) const {
     return given_.host + ':' + std::to_string(given_.port + offset);
+  }
+  //! Collective over the primary site. Returns whether all its ranks have ended.
+  bool go_on_alone(bool has_ended) {
+    sites_ = 1;
+    has_changed_ = true;
+    auto site = connect();
+    return std::ranges::min(scape::gather({}, site, has_ended ? 1 : 0)) == 1;
   }
   [[nodiscard]] bool meet_at_door(int rank) const try {
     scape::gloo_communicator const both(

@@ -120,6 +120,9 @@ class model : public processor {
   [[nodiscard]] float learning_rate(std::int64_t step) const {
     return step >= steps ? 0 : 0.02F * static_cast<float>(steps - step) / static_cast<float>(steps);
   }
+  [[nodiscard]] bool saves_at(std::int64_t step) const {
+    return step > 0 && (step % 20 == 0 || step == steps);
+  }
 
   //! Runs the forward and backward pass of one micro-batch.
   void backward(auto& opt, scape::micro_batch part) {

@@ -22,11 +22,14 @@ struct job {  // It holds what belongs to one set of sites.
       sites, net.layout(sites.size()), net.options(), net.context()};
 };
 
-bool take_step(auto& opt, model& net, scape::checkpoint_directory& checkpoints) {
+void take_step(auto& opt, model& net) {
   while (auto const part = opt.next_micro_batch(global_batch)) net.backward(opt, *part);
   opt.set_arguments({.lr = net.learning_rate(opt.calls())});
   opt.finish_step(net.weights);
-  if (opt.calls() % 20 == 0) checkpoints.save(opt.context(), opt, net.weights);
+}
+
+bool end_step(auto& opt, model& net, scape::checkpoint_directory& checkpoints) {
+  if (net.saves_at(opt.calls())) checkpoints.save(opt.context(), opt, net.weights);
   if (opt.calls() >= net.steps) opt.deliver(net.weights);
   return net.log(opt);
 }
@@ -39,6 +42,7 @@ int main(int argc, char** argv) try {
   std::unique_ptr<job> now;
   for (bool goes_on = true; goes_on;) {
     try {
+      bool saves_again = false;  // The change of sites may have interrupted this step's save.
       if (members.have_changed(now ? &now->hosts : nullptr)) {
         std::unique_ptr<job> next(new job{members.connect(), net});
         auto* const last = now ? &now->opt : nullptr;
@@ -46,10 +50,12 @@ int main(int argc, char** argv) try {
           net.log(checkpoints.load(next->opt.context(), next->opt, net.weights));
         } else {
           net.log(scape::regroup(next->opt.context(), next->all, &next->opt, last, net.weights));
+          saves_again = net.saves_at(next->opt.calls());
         }
         now = std::move(next);
       }
-      goes_on = take_step(now->opt, net, checkpoints);
+      if (!saves_again && now->opt.calls() < net.steps) take_step(now->opt, net);
+      goes_on = end_step(now->opt, net, checkpoints) || !members.agree_on_end(now->hosts);
     } catch (scape::peer_error const& e) {
       members.lose_other_site(now ? &now->hosts : nullptr, e);
     }

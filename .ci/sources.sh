@@ -11,7 +11,7 @@ source_table() {
 tests               $h/!(*nccl*|*cuda*).hpp$
 tests               $d/comm/gloo/ examples/two_sites/!(*.cu)$
 tests_extras        $h/optim/rotated_adam
-asan                $d/@(checkpoint|host)/ $h/@(checkpoint|workspace) \
+asan                $d/@(checkpoint|directory|host)/ $h/@(checkpoint|workspace) \
                     $d/arithmetic/@(block_|mask|message_set|outliers|replica|residual|topk_key)
 tsan                $h/@(comm/threads|context/host) $d/@(comm/threads/|host/background|base/comm_lock)
 mpich_extras        $h/@(comm|hierarchy)/mpi $d/comm/mpi/

@@ -43,8 +43,8 @@ enum class checkpoint_disk {
 //! The result of checkpoint_directory::load(), which says from which checkpoint training resumes.
 struct loaded_checkpoint {
   checkpoint_set set;
-  //! A log message that lists the newer checkpoints that could not be loaded, and why. It is empty
-  //! if there were none.
+  //! A log message that lists the newer checkpoints that were not loaded, and why. It is empty if
+  //! there were none. Rank 0 also gives it as a warning.
   std::string passed_over;
   //! If the checkpoint was saved after a failure, this lists the ranks that wrote no file. The
   //! optimizer state of their shards starts afresh.

@@ -2,6 +2,7 @@
 //! @file
 //! Mistakes that give a warning, and the initializers for callers without macros.
 
+#include <math.h>
 #include <string.h>
 
 #include "trainer.h"
@@ -51,16 +52,22 @@ void test_bad_checkpoints(c_rank const* self, char const* folder) {
   check(scape_save(optimizer, folder));
   take_step(optimizer, self, 0.01F);
   check(scape_wait(optimizer));
+  float const sound = get_value(self->weights, SCAPE_FLOAT32, head_at);
   if (self->rank == 2) set_value(self->weights, SCAPE_FLOAT32, head_at, 2);
-  check(scape_save(optimizer, folder));
-  expect_warnings(self, 1, "of rank 2 differ, so the checkpoint of step 1 mixes them");
+  expect_status(scape_save(optimizer, folder), SCAPE_BAD_CHECKPOINT, "and of rank 2 differ");
+  set_value(self->weights, SCAPE_FLOAT32, head_at, NAN);
+  expect_status(scape_save(optimizer, folder), SCAPE_BAD_CHECKPOINT, "NaN or infinite");
+  set_value(self->weights, SCAPE_FLOAT32, head_at, sound);
 
   for (int removes = 0; removes < 2; ++removes) {
+    check(scape_save(optimizer, folder));
     if (self->rank == 0) damage_file(folder, ".step-1.rank-3-", removes);
     wait_for_all_ranks();
     check(scape_load(optimizer, folder, &step));
     expect_true(step == 0, "the older checkpoint");
     expect_warnings(self, 1, removes ? "step 1 has only 3 of its 4 files" : ".step-1.rank-3-");
+    take_step(optimizer, self, 0.01F);
+    check(scape_wait(optimizer));
   }
   destroy(optimizer);
 }

@@ -11,6 +11,8 @@
 #include <array>
 #include <cmath>
 #include <cstdint>
+#include <filesystem>
+#include <limits>
 #include <span>
 #include <vector>
 
@@ -19,6 +21,7 @@
 #include "support/backends.hpp"
 #include "support/delay_rig.hpp"
 #include "support/hierarchical_rig.hpp"
+#include "support/raises.hpp"
 #include "support/sweep.hpp"
 #include "support/temporary_folder.hpp"
 #include "support/thread_backend.hpp"
@@ -132,21 +135,50 @@ TEST_CASE_TEMPLATE("a hierarchy compares its nodes, and the ranks within each", 
   }
 }
 
-TEST_CASE_TEMPLATE("a save says that it mixes the weights of ranks that differ", B, COMMUNICATORS) {
+//! Saves step 2, changes one weight with edit(rank, weight), and saves again. Expects all ranks to
+//! refuse that with `why`, unless it is null.
+template <class Run, class Edit>
+void check_second_save(Run& r, int rank, std::filesystem::path const& path, std::int64_t edited,
+                       Edit const& edit, char const* why) {
+  checkpoint_directory folder(path);
+  auto const save = [&] { folder.save(r.opt.context(), r.opt, r.weights); };
+  r.train_and_wait(2);
+  save();
+  auto const sound = folder.sets();
+  edit(rank, r.weights[at(edited)]);
+  if (why == nullptr) return save();
+  for (int again = 0; again < 2; ++again) CHECK(raises<checkpoint_error>(save, {why}));
+  CHECK(folder.sets() == sound);
+  CHECK(folder.load(r.opt.context(), r.opt, r.weights).value().set == sound.back());
+  r.train_and_wait(1);
+  save();
+}
+
+TEST_CASE_TEMPLATE("a save refuses trained weights that differ or are not finite", B,
+                   COMMUNICATORS) {
   if (!B::has_ranks(2)) return;
-  for (std::int64_t const edited : {frozen_at, bias_at}) {
+  auto const check = [](std::int64_t edited, auto const& edit, char const* why) {
     temporary_folder const folder;
-    warning_log const log;
     B::ranks(2, [&](auto& comm) {
       run<B, typename B::communicator> r(comm, variants()[0]);
-      r.train_and_wait(2);
-      if (comm.rank() == 1) r.weights[at(edited)] += 1;
-      checkpoint_directory(folder.path).save(r.opt.context(), r.opt, r.weights);
+      check_second_save(r, comm.rank(), folder.path, edited, edit, why);
     });
-    CHECK(log.count() == (edited == bias_at ? 1 : 0));
-    CHECK(log.count() ==
-          log.count("rank 0 and of rank 1 differ, so the checkpoint of step 2 mixes"));
-  }
+  };
+  auto const differs = [](int rank, float& weight) { weight += static_cast<float>(rank); };
+  auto const nan = [](int, float& weight) { weight = std::numeric_limits<float>::quiet_NaN(); };
+  auto const inf = [](int, float& weight) { weight = -std::numeric_limits<float>::infinity(); };
+  check(bias_at, differs, "the weights of rank 0 and of rank 1 differ");
+  check(0, nan, "tensor 'w' has a weight that is NaN or infinite");
+  check(model_size - 1, inf, "tensor 'b' has a weight that is NaN or infinite");
+  check(frozen_at, differs, nullptr);
+  check(frozen_at, inf, nullptr);
+
+  if (!B::has_ranks(4)) return;
+  temporary_folder const folder;
+  on_nodes<B>(2, 2, [&](auto& ranks) {
+    run<B, hierarchy<level_of<B>>> r(ranks, variants()[0]);
+    check_second_save(r, ranks.rank(), folder.path, frozen_at - 1, nan, "tensor 'w' has a weight");
+  });
 }
 
 //! Hashes a tensor of more than two tiles, an empty one and a short one.

@@ -32,6 +32,7 @@
 #include "support/temporary_folder.hpp"
 #include "support/thread_backend.hpp"
 #include "support/trainee.hpp"
+#include "support/warning_log.hpp"
 
 namespace scape::testing {
 namespace {
@@ -56,6 +57,7 @@ void write(fs::path const& file, std::string const& content) {
 std::map<std::string, std::string> files_in(fs::path const& folder) {
   std::map<std::string, std::string> files;
   for (auto const& entry : fs::directory_iterator(folder)) {
+    if (entry.is_directory()) continue;
     files[entry.path().filename().string()] = content_of(entry.path());
   }
   return files;
@@ -139,11 +141,14 @@ TEST_CASE("a training goes back to a step that others have too") {
     at_five[r.rank] = r.state();
     r.train_and_save(6);
   });
+  warning_log const log;
   run([&](auto& r) {
     CHECK(r.load(5)->set.step == 5);
     CHECK(r.state() == at_five[r.rank]);
   });
   CHECK(steps_in(folder) == std::vector<std::int64_t>{5});
+  CHECK(steps_in(checkpoint_directory(place.path / "superseded")) == std::vector<std::int64_t>{6});
+  CHECK(warning_log::count("the files of step 6") == 1);
   run([&](auto& r) {  // and if others have none
     CHECK_FALSE(r.load(4));
     r.train_and_save(3);
@@ -189,7 +194,9 @@ TEST_CASE("what a rank that died has left of a set is no checkpoint, and goes in
   auto const before = files_in(place.path);
   thread_backend::ranks(2, [&](thread_communicator& comm) {
     thread_trainee<adams> r(comm, {100, 2}, place.path);
-    CHECK(r.load()->set.step == 3);
+    auto const loaded = r.load().value();
+    CHECK(loaded.set.step == 3);
+    CHECK(loaded.passed_over.find(".step-4.rank-1-of-2.scape") != std::string::npos);
     CHECK(files_in(place.path) == before);
     r.train(4);
     save_without(0, r, place.path);  // does not complete the other run's set
@@ -290,6 +297,7 @@ TEST_CASE("a damaged set is passed over for an older one, on all ranks, and said
   auto content = content_of(name);
   content[content.size() - 100] ^= '\x80';
   write(name, content);
+  warning_log const log;
   thread_backend::ranks(3, [&](thread_communicator& comm) {
     thread_trainee<adamw> r(comm, {300, 3}, place.path);
     auto const loaded = r.load();
@@ -303,7 +311,9 @@ TEST_CASE("a damaged set is passed over for an older one, on all ranks, and said
     r.save();  // with one good set to keep, which is not the newest one
     CHECK(fs::exists(folder.path(loaded->set, comm.rank())));
   });
-  CHECK(steps_in(folder) == std::vector<std::int64_t>{5, 6, 6});
+  CHECK(warning_log::count(name.string()) == 1);
+  CHECK(steps_in(folder) == std::vector<std::int64_t>{5, 6});
+  CHECK(checkpoint_directory(place.path / "superseded").sets() == std::vector{last});
   thread_backend::ranks(3, [&](thread_communicator& comm) {
     thread_trainee<adamw> r(comm, {300, 3}, place.path);
     CHECK(r.load()->set.run == 2);
@@ -512,6 +522,36 @@ TEST_CASE("a training that goes back begins a new run, also where a rank's last 
       thread_trainee<adamw> r(comm, {100, 1}, place.path);
       CHECK(r.load()->set == newest);
     });
+  }
+}
+
+TEST_CASE("a training that goes back without a load keeps its later sets") {
+  temporary_folder const place;
+  self_communicator self;
+  lone_trainee r(self, {100, 1}, place.path);
+  r.train(1);
+  auto const state = r.saved();
+  auto const weights = r.weights;
+  r.train_and_save(4);
+  auto const later = r.folder.sets();
+  r.load(state);
+  r.weights = weights;
+  warning_log const log;
+  r.train_and_save(5);
+  CHECK(steps_in(r.folder) == std::vector<std::int64_t>{4, 5});
+  CHECK(checkpoint_directory(place.path / "superseded").sets() == later);
+  CHECK(warning_log::count("the files of step 3 and step 4") == 1);
+}
+
+TEST_CASE("a file that claims more ranks than any job has does not stop a load") {
+  temporary_folder const place;
+  self_communicator self;
+  lone_trainee r(self, {100, 1}, place.path);
+  r.train_and_save(1);
+  fs::create_directory(place.path / "interrupted");
+  for (int const ranks : {max_shards, std::numeric_limits<int>::max()}) {
+    write(checkpoint_directory(place.path / "interrupted").path({1, 9, 5, ranks}, 0), "");
+    CHECK(r.load().value().set.step == 1);
   }
 }
 

@@ -5,6 +5,7 @@
 #include <doctest/doctest.h>
 
 #include <algorithm>
+#include <array>
 #include <atomic>
 #include <bit>
 #include <cstddef>
@@ -13,6 +14,7 @@
 #include <fstream>
 #include <functional>
 #include <iterator>
+#include <limits>
 #include <map>
 #include <memory>
 #include <optional>
@@ -242,10 +244,10 @@ TEST_CASE("sites resume together from the latest step that any of them has") {
     d.run("aab", 0, [](member& m) {
       auto const loaded = m.load().value();
       CHECK(loaded.set.step == 5);
-      CHECK(loaded.passed_over.find("run of its own at step 4") != std::string::npos);
+      CHECK(loaded.passed_over.find("step 4 at the site of rank 0") != std::string::npos);
     });
     CHECK(warning_log::count("superseded") == 1);
-    CHECK(d.steps('a', "superseded") == step_list{4});
+    CHECK(d.steps('a', "superseded") == step_list{3, 4});
     d.run("a", 0, [](member& m) { CHECK(m.resume() == 5); });
   }
   SUBCASE("both sites have gone on alone") {
@@ -266,9 +268,10 @@ TEST_CASE("sites resume together from the latest step that any of them has") {
     CHECK(warning_log::count("superseded") == 1);
     CHECK(d.steps('a', "superseded") == step_list{4});
   }
-  SUBCASE("a rollback deletes later sets at every site") {
+  SUBCASE("a rollback sets later sets aside at every site") {
     d.run("abc", 0, [](member& m) { CHECK(m.load(4).value().set.step == 2); });
     for (auto const site : {'a', 'b', 'c'}) CHECK(d.files(site).size() == 4);
+    CHECK(d.steps('b', "superseded") == step_list{5});
   }
   SUBCASE("a corrupt set is passed over, and its copies do not stay") {
     fs::resize_file(d.newest('b', 1), 100);
@@ -279,13 +282,115 @@ TEST_CASE("sites resume together from the latest step that any of them has") {
     });
     CHECK(warning_log::count("resumes from step 2") == 1);
     CHECK(d.files('a').size() == 4);
-    CHECK(d.steps('b') == step_list{2, 5});
+    CHECK(d.steps('b') == step_list{2});
+    CHECK(d.steps('b', "superseded") == step_list{5});
+  }
+  SUBCASE("a site that has only waited keeps nothing of the run that the other has pruned") {
+    d.run("bb", 2, [](member& m) {
+      m.resume();
+      m.save_at(6);
+    });
+    d.run("aabb", 2, [](member& m) { CHECK(m.resume() == 6); });
+    CHECK(d.steps('a', "superseded").empty());
+    CHECK(warning_log::count() == 0);
   }
   SUBCASE("a missing file comes from another site") {
     fs::remove(d.newest('a', 3));
     d.run("ab", 0, [](member& m) { CHECK(m.load(2).value().set.step == 2); });
     CHECK((d.files('a') == d.files('b')));
   }
+}
+
+TEST_CASE("a site that returns with fewer ranks and a lower run number keeps its own run") {
+  disks const d;
+  auto const go_on = [&](std::string_view sites, std::int64_t step) {
+    d.run(sites, 0, [&](member& m) {
+      m.resume();
+      for (auto const each : {step - 1, step}) m.save_at(each);
+    });
+  };
+  go_on("ab", 2);
+  go_on("bb", 4);
+  go_on("a", 4);
+  go_on("a", 6);
+  warning_log const log;
+  go_on("ab", 8);
+  CHECK(d.steps('b', "superseded") == step_list{3, 4});
+  CHECK(d.steps('a', "superseded").empty());
+  CHECK(warning_log::count("step 3 and step 4 at the site of rank 1") == 1);
+}
+
+TEST_CASE("a truncated file or a flipped bit at one site is named, and replaced from the other") {
+  for (auto const s : {shape{"ab", 0}, shape{"aabb", 2}}) {
+    disks const d;
+    d.run(s.sites, s.width, [](member& m) { m.save_at(1), m.save_at(2); });
+    auto const want = d.files('b');
+    // The site's ranks need little of the last file, which the other site has written.
+    for (int const file : {0, static_cast<int>(s.sites.size()) - 1}) {
+      auto const path = d.newest('a', file);
+      auto const size = want.at(path.filename()).size();
+      for (auto const offset : {std::size_t{3}, std::size_t{150}, size / 2, size - 1, size}) {
+        auto content = want.at(path.filename());
+        if (offset < size) {
+          content[offset] ^= 4;
+        } else {
+          content.resize(size / 2);
+        }
+        std::ofstream(path, std::ios::binary) << content;
+        warning_log const log;
+        d.run(s.sites, s.width, [](member& m) { CHECK(m.resume() == 2); });
+        CHECK(warning_log::count(path.string() + "' was corrupt") == 1);
+        CHECK((d.files('a') == want));
+      }
+    }
+  }
+}
+
+TEST_CASE("sites that each have a part of the newest set resume from it") {
+  disks const d;
+  d.run("ab", 0, [](member& m) { m.save_at(1), m.save_at(2); });
+  auto const want = d.files('a');
+  SUBCASE("each lacks a file") {
+    fs::remove(d.newest('a', 1));
+    fs::remove(d.newest('b', 0));
+  }
+  SUBCASE("each has a corrupt file") {
+    fs::resize_file(d.newest('a', 1), 100);
+    fs::resize_file(d.newest('b', 0), 100);
+  }
+  warning_log const log;
+  d.run("ab", 0, [](member& m) { CHECK(m.resume() == 2); });
+  for (auto const site : {'a', 'b'}) CHECK((d.files(site) == want));
+}
+
+TEST_CASE("a site that cannot write for long neither fills the other's disk nor loses its sets") {
+  disks const d;
+  d.run("ab", 0, [&](member& m) {
+    m.save_at(1);
+    m.save_at(2);
+    auto set = m.folder.sets().back();
+    for (set.step = 3; set.step < 9; ++set.step) {
+      auto const copy = checkpoint_directory(d['b']).path(set, 0);
+      if (m.rank == 1) fs::create_directory(fs::path(copy) += ".tmp");
+      CHECK(raises<checkpoint_error>([&] { m.save_at(set.step); }, {copy.string()}));
+    }
+  });
+  CHECK(d.steps('a') == step_list{6, 7, 8});
+  CHECK(d.steps('b') == step_list{1, 2});
+  CHECK(d.files('b').size() == 5);
+}
+
+TEST_CASE("the state of a failed step is not saved with weights that are NaN") {
+  disks const d;
+  d.run("ab", 0, [](member& m) {
+    m.save_at(1);
+    m.train(2);
+    m.die_after(0);
+    CHECK(raises<peer_error>([&] { m.save(); }, {}));
+    m.with([](auto& t) { t.weights[0] = std::numeric_limits<float>::quiet_NaN(); });
+    CHECK(raises<checkpoint_error>([&] { m.save(); }, {"NaN"}));
+  });
+  CHECK(!fs::exists(d['a'] / "interrupted"));
 }
 
 TEST_CASE("a rank that dies in any collective of a save costs no site its checkpoint") {
@@ -304,9 +409,15 @@ TEST_CASE("a rank that dies in any collective of a save costs no site its checkp
       if (m.rank == 2) died = m.life.has_blown;
     });
     for (auto const site : {'a', 'b'}) CHECK(d.steps(site).at(0) == 1);
-    auto const latest = std::max(d.steps('a').back(), d.steps('b').back());
+    auto both = d.files('a');
+    both.merge(d.files('b'));
+    auto const is_new = [](auto const& file) {
+      return file.first.find("step-2") != std::string::npos;
+    };
+    int const latest = std::ranges::count_if(both, is_new) == std::ssize(s.sites) ? 2 : 1;
     CHECK((died || latest == 2));
     std::ofstream(d.newest('b', 0) += ".tmp") << "A killed process has left this.";
+    warning_log const log;
     d.run("ab", 0, [&](member& m) {
       CHECK(m.resume() == latest);
       m.save_at(3);
@@ -383,6 +494,7 @@ TEST_CASE("sites save after they have regrouped apart, and after a newcomer has 
     next.save_at(8);
   });
   CHECK(apart[0] != apart[1]);
+  CHECK(checkpoint_directory(d['b'] / "superseded").sets().back() == apart[1]);
   CHECK(d.steps('d') == step_list{7, 8});
   for (auto const site : {'a', 'b'}) CHECK((d.files(site) == d.files('d')));
 }
@@ -442,6 +554,33 @@ TEST_CASE("each file crosses to each other site once, in rounds") {
     for (auto const site : {'b', 'c'}) CHECK((d.files(site) == d.files('a')));
   }
   CHECK(spread_files({}, "aaa", 64) == 0);
+}
+
+TEST_CASE("a long copy begins with a short stage, and all ranks meet after each") {
+  disks const d;
+  checkpoint_set const set{1, 1, 1, 4};
+  std::string content(at(7 * detail::copy_pace::fewest_bytes), ' ');
+  for (std::size_t i = 0; i < content.size(); ++i) content[i] = static_cast<char>(i % 251);
+  mortal_job job(4, 2);
+  std::array<std::vector<std::int64_t>, 4> stages;
+  thread_backend::ranks(4, [&](thread_communicator& threads) {
+    int const rank = threads.rank();
+    fuse life;
+    auto ranks = job.by_nodes(rank, life);
+    auto net = detail::network_of_nodes({"test", rank, 4}, host_context{}, ranks);
+    net.exchange = [&, exchange = net.exchange](auto where, auto const& traffic, auto... rest) {
+      stages[at(rank)].push_back(traffic.out.empty() ? 0 : traffic.out[0].length);
+      exchange(where, traffic, rest...);
+    };
+    detail::site_folders const folders(net, d["aabb"[rank]], 7);
+    if (rank == 0) std::ofstream(d['a'] / detail::checkpoint_file_name(set, 0)) << content;
+    std::vector<detail::site_file> const files{{set, std::ssize(content), 0, 0}};
+    static_cast<void>(folders.spread(files));
+  });
+  CHECK(stages[0].at(0) == detail::copy_pace::fewest_bytes);
+  CHECK(stages[0].size() >= 3);
+  CHECK(stages[1] == std::vector<std::int64_t>(stages[0].size()));  // Rank 1 has nothing to send.
+  CHECK((d.files('b') == d.files('a')));
 }
 
 TEST_CASE("a file that its sender cannot read to the end does not appear at other sites") {

@@ -40,7 +40,7 @@ LAYERS = {
     "regrouping": "detail/regroup/* regroup",
     "optimizers": "optim/*",
     "embedding": "detail/embedding detail/embedding/*",
-    "checkpoint directory": "checkpoint",
+    "checkpoint directory": "checkpoint detail/directory/*",
     "umbrella and C interface": "scape detail/c/*",
 }
 

@@ -444,7 +444,7 @@ TEST_CASE("runs of 6083d4c resume: damping and updates in flight, in formats 10 
               {.name = "6083d4c/cpp/failed", .damping = 2}});
 }
 
-TEST_CASE("a release's matrix loads with swapped rows and columns, also for C, and warns") {
+TEST_CASE("a release's matrix loads with swapped rows and columns, and warns") {
   for (int const columns : {20, 12}) {
     problem const p{.size = 384,
                     .tensors = {{.name = "wide", .offset = 0, .length = 240, .columns = columns},
@@ -454,7 +454,6 @@ TEST_CASE("a release's matrix loads with swapped rows and columns, also for C, a
     directory_copy const copy(r.name);
     warning_log const log;
     on_ranks(2, p, r, {}, [&](job& j) {
-      detail::internals::part_state(j.opt).bind({.refuses_swapped_shapes = true});
       CHECK(checkpoint_directory(copy.path).load(j.opt.context(), j.opt, j.weights).has_value());
     });
     CHECK(log.count() == (columns == 20 ? 0 : 2));

@@ -85,6 +85,7 @@ struct shaped_job {
   std::int64_t columns = 48, rows = 0;
   bool transposed = false;
   int damping = 2, nodes = 2, width = 1;
+  bool allow_reshape = false;
 
   template <class F>
   void run(F const& f) const {
@@ -96,7 +97,8 @@ struct shaped_job {
                      .columns = columns,
                      .rows = rows,
                      .transposed = transposed}});
-    sparse_optimizer_options const o{.ramp_steps = 0, .damping = damping};
+    sparse_optimizer_options const o{
+        .ramp_steps = 0, .damping = damping, .allow_reshape = allow_reshape};
     auto const on = [&]<class Ranks>(Ranks& ranks) {
       delays::trainer<thread_backend, Ranks> r(ranks, l, o);
       f(r);
@@ -122,12 +124,28 @@ std::int64_t warnings_of_load(shaped_job const& from, shaped_job const& to) {
 }
 
 TEST_CASE("a checkpoint that knows a matrix's shape warns when it is loaded into another") {
-  CHECK(warnings_of_load({}, {.columns = 16}) == 2);
+  CHECK(warnings_of_load({}, {.columns = 16, .allow_reshape = true}) == 2);
   CHECK(warnings_of_load({}, {.columns = 24, .nodes = 3}) == 3);
   CHECK(warnings_of_load({}, {.columns = 768, .damping = 0}) == 2);
-  CHECK(warnings_of_load({.transposed = true}, {.columns = 16}) == 2);
+  CHECK(warnings_of_load({.transposed = true}, {.columns = 16, .allow_reshape = true}) == 2);
   CHECK(warnings_of_load({.width = 2}, {.columns = 32}) == 2);
   CHECK(warnings_of_load({}, {.columns = 32, .width = 2}) == 4);
+}
+
+TEST_CASE("all ranks refuse a matrix whose rows and columns are swapped") {
+  temporary_folder const folder;
+  shaped_job{}.run([&](auto& r) {
+    r.step();
+    checkpoint_directory(folder.path).save(r.opt.context(), r.opt, r.weights);
+  });
+  for (int const width : {1, 2}) {
+    shaped_job{.columns = 16, .width = width}.run([&](auto& r) {
+      CHECK(raises<checkpoint_error>(
+          [&] { return checkpoint_directory(folder.path).load(r.opt.context(), r.opt, r.weights); },
+          {"tensor 'second'", "set allow_reshape"}));
+      CHECK(r.opt.calls() == 0);
+    });
+  }
 }
 
 TEST_CASE("equal rows in memory give no warning, and neither does an unknown shape") {

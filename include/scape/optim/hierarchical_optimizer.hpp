@@ -221,7 +221,8 @@ class hierarchical_optimizer {
   }
 
  private:
-  friend class scape::checkpoint_directory;
+  template <class>
+  friend class detail::directory_call;
   friend detail::internals;
   using runtime = detail::runtime<context_type>;
   static constexpr std::string_view name = "hierarchical_optimizer";

@@ -101,6 +101,9 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! the results. A node's ranks must then have completed the same buckets before they wait for
   //! each other in a collective of yours, so pass an empty gradient for an unused tensor.
   bool overlap_node_sums = false;
+  //! Lets a load go on, with a warning, if a damped matrix was saved with its rows and columns
+  //! swapped. The elements keep their order in memory.
+  bool allow_reshape = false;
 
   //! The exponent of layout::plan at `step`.
   [[nodiscard]] double ramp(std::int64_t step) const noexcept {

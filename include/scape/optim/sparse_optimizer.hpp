@@ -29,7 +29,10 @@
 
 namespace scape {
 
-class checkpoint_directory;
+namespace detail {
+template <class Optimizer>
+class directory_call;
+}  // namespace detail
 
 //! Adam-like optimizers whose state is sharded over the ranks, and which send the coordinates that
 //! are worth it. With density 1 and a float32 wire this is the dense optimizer.
@@ -411,7 +414,8 @@ class sparse_optimizer {
 
    private:
     friend class sparse_optimizer;
-    friend class scape::checkpoint_directory;
+    template <class>
+    friend class detail::directory_call;
     explicit loaded_state(detail::checkpoint_loader&& loader) : loader_(std::move(loader)) {}
     detail::checkpoint_loader loader_;
   };
@@ -431,7 +435,8 @@ class sparse_optimizer {
   }
 
  private:
-  friend class scape::checkpoint_directory;
+  template <class>
+  friend class detail::directory_call;
   friend detail::internals;
   using state_type = detail::optimizer_state<C>;
 

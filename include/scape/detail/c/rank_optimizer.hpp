@@ -32,7 +32,6 @@ struct description {
   float gradient_divisor = 1;
   int block_length = 1;
   std::int64_t adamw_steps = 0;  //!< Above 0, the optimizer starts from `moments`.
-  bool allow_reshape = false;
   bool restarts_after_failure = false;
   bool has_default_warm_up = false;  //!< See binding_choices.
   checkpoint_disk disk = checkpoint_disk::shared;
@@ -54,23 +53,6 @@ struct description {
     moments.push_back(its_moments);
   }
 };
-
-//! Warns of the checkpoints that a load has passed over, since a C caller gets no
-//! loaded_checkpoint.
-inline void warn_of_newer_checkpoints(caller who, std::string const& folder,
-                                      loaded_checkpoint const& loaded) {
-  auto why = loaded.passed_over;
-  try {
-    for (auto const& [set, ranks] : list_checkpoints(who, folder, {}).sets) {
-      if (set <= loaded.set || is_complete(set, ranks)) continue;
-      why += concat({why.empty() ? "" : "; ", "step ", set.step, " has only ", ranks.size(),
-                     " of its ", set.ranks, " files"});
-    }
-  } catch (checkpoint_error const&) {  // NOLINT(bugprone-empty-catch): the load has succeeded
-  }
-  if (why.empty()) return;
-  warn(who, concat({"a newer checkpoint in '", folder, "' was passed over: ", why}));
-}
 
 //! The members behave as those of owning_optimizer and checkpoint_directory.
 class rank_optimizer {
@@ -116,7 +98,6 @@ class typed_optimizer final : public rank_optimizer {
       weights_.emplace_back(static_cast<Real*>(d.weights[i]), at(d.spans[i].length));
     auto& state = internals::part_state(optimizer_);
     state.bind({.follows_first_rate = true,
-                .refuses_swapped_shapes = !d.allow_reshape,
                 .restarts_after_failure = d.restarts_after_failure,
                 .has_default_warm_up = d.has_default_warm_up});
     if (d.adamw_steps > 0) {
@@ -156,12 +137,8 @@ class typed_optimizer final : public rank_optimizer {
         .save(optimizer_.context(), optimizer_, weights_);
   }
   std::int64_t load(std::string const& folder) override {
-    auto const loaded = checkpoint_directory(folder, /*keep=*/1, disk_)
-                            .load(optimizer_.context(), optimizer_, weights_);
-    if (ranks_.rank() == 0 && disk_ == checkpoint_disk::shared) {  // Sites warn by themselves.
-      warn_of_newer_checkpoints({"load", 0, ranks_.size()}, folder,
-                                loaded.value_or(loaded_checkpoint{}));
-    }
+    static_cast<void>(checkpoint_directory(folder, /*keep=*/1, disk_)
+                          .load(optimizer_.context(), optimizer_, weights_));
     return optimizer_.calls();
   }
   void abort(std::string const& why) override {

@@ -2,7 +2,8 @@
 #pragma once
 
 //! @file
-//! Copies files between ranks, in rounds of bounded size.
+//! Copies files between ranks, in stages that copy_pace fits to the link. A stage has rounds of
+//! bounded size. All ranks of the job meet after each stage, so that none waits for a whole file.
 //!
 //! A file travels with its hash after it, and gets its final name only if that matches. A rank
 //! whose disk fails still takes part in all rounds. It sends a wrong hash for a file that it could
@@ -11,6 +12,7 @@
 #include <algorithm>
 #include <array>
 #include <cerrno>
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <filesystem>
@@ -25,6 +27,7 @@
 #include <vector>
 
 #include <scape/detail/base/xxh64.hpp>
+#include <scape/detail/checkpoint/copy_pace.hpp>
 #include <scape/detail/checkpoint/durable_file.hpp>
 #include <scape/detail/checkpoint/hashing_stream.hpp>
 #include <scape/detail/checkpoint/site_network.hpp>
@@ -121,18 +124,21 @@ class file_copies {
 
   //! Collective over the whole job. Throws checkpoint_error on all ranks if any copy has failed.
   void run(std::size_t round_bytes) {
-    auto const [node, local] =
-        std::pair(net_->who.rank / net_->ranks_per_node, net_->who.rank % net_->ranks_per_node);
-    int const own = where_ == level::within_node ? local : node;
-    run_traffic traffic{.holders = std::vector<int>(peers_.size()), .is_sum = false};
-    std::iota(traffic.holders.begin(), traffic.holders.end(), 0);
-    for (auto const& copy : out_)
-      traffic.out.push_back({own, copy.peer, 0, 0, copy.bytes + copy_hash_bytes});
-    for (auto const& copy : in_)
-      traffic.in.push_back({copy.peer, own, 0, 0, copy.bytes + copy_hash_bytes});
-    traffic.read = [this](reshard_run const& piece, std::byte* to) { send(piece, to); };
-    net_->exchange(where_, traffic, round_bytes,
-                   [this](reshard_run const& piece, auto bytes) { receive(piece, bytes); });
+    using clock = std::chrono::steady_clock;
+    struct progress {
+      copy_pace::duration took;
+      std::int64_t left;
+    };
+    copy_pace pace;
+    for (std::int64_t first = 0, left = 1; left > 0;) {
+      auto const start = clock::now();
+      left = run_stage(first, pace.bytes(), round_bytes);
+      first += pace.bytes();
+      auto const ranks = net_->gather(std::vector{
+          progress{std::chrono::duration_cast<copy_pace::duration>(clock::now() - start), left}});
+      pace.record(std::ranges::max(ranks, {}, &progress::took).took);
+      left = std::ranges::max(ranks, {}, &progress::left).left;
+    }
     // A sender's failure explains a receiver's mismatch, so it is reported first.
     auto const mismatches = net_->ask_all([&] {
       if (!failure_.empty()) fail_checkpoint(net_->who, failure_);
@@ -151,6 +157,32 @@ class file_copies {
     std::unique_ptr<file_sender> sender;
     std::unique_ptr<file_receiver> receiver;
   };
+
+  //! Moves the bytes [first, first + count) of what this rank has for each peer, and of what each
+  //! has for it. Returns the most bytes that are left for one peer.
+  std::int64_t run_stage(std::int64_t first, std::int64_t count, std::size_t round_bytes) {
+    int const rank = net_->who.rank, width = net_->ranks_per_node;
+    int const own = where_ == level::within_node ? rank % width : rank / width;
+    run_traffic traffic{.holders = std::vector<int>(peers_.size()), .is_sum = false};
+    std::iota(traffic.holders.begin(), traffic.holders.end(), 0);
+    std::int64_t longest = 0;
+    for (bool const sends : {true, false}) {
+      std::vector<std::int64_t> offsets(peers_.size());
+      for (auto const& copy : sends ? out_ : in_) {
+        auto& offset = offsets[at(copy.peer)];
+        reshard_run const whole{sends ? own : copy.peer, sends ? copy.peer : own, 0, 0,
+                                copy.bytes + copy_hash_bytes};
+        if (auto const piece = whole.cut(first - offset, count); piece.length > 0)
+          (sends ? traffic.out : traffic.in).push_back(piece);
+        offset += whole.length;
+        longest = std::max(longest, offset);
+      }
+    }
+    traffic.read = [this](reshard_run const& piece, std::byte* to) { send(piece, to); };
+    net_->exchange(where_, traffic, std::min(round_bytes, at(count) * peers_.size()),
+                   [this](reshard_run const& piece, auto bytes) { receive(piece, bytes); });
+    return longest - first - count;
+  }
 
   static bool ends(file_copy const& copy, reshard_run const& piece) noexcept {
     return piece.from + piece.length == copy.bytes + copy_hash_bytes;

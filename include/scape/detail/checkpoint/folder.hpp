@@ -9,7 +9,6 @@
 #include <cstddef>
 #include <cstdint>
 #include <filesystem>
-#include <limits>
 #include <random>
 #include <span>
 #include <string>
@@ -84,38 +83,17 @@ struct checkpoint_folder {
     std::filesystem::remove(path / first_save_marker, ignored);
   }
 
-  //! Deletes old checkpoints. Apart from `now`, it keeps the newest `keep` complete sets among
-  //! those that this run wrote, the one that it loaded, and earlier ones. Each rank deletes its own
-  //! files, and rank 0 also deletes the files of ranks that no longer exist. A set to which another
-  //! job has added a file since load() is never deleted.
-  void discard(caller who, checkpoint_listing const& there, checkpoint_set const& now) const {
-    std::vector<checkpoint_set> good;
-    for (auto const& set : there.complete()) {
-      if (set != now && (run.owns(set) || set <= run.loaded)) good.push_back(set);
-    }
-    if (std::ssize(good) < keep) return;
-    auto const oldest = good[good.size() - static_cast<std::size_t>(keep)];
-    for (auto const& [set, ranks] : there.sets) {
-      if (set < oldest && run.may_delete(set, ranks)) remove_own_files(who, path, set, ranks);
-    }
-  }
-  //! Frees disk space by deleting this rank's files of incomplete sets older than `now`. No rank
-  //! can still complete such a set, because all ranks have taken a step since, or a new run has
-  //! begun.
-  void discard_incomplete(caller who, checkpoint_listing const& there,
-                          checkpoint_set const& now) const {
-    for (auto const& name : there.unfinished) remove_abandoned(name);
-    for (auto const& [set, ranks] : there.sets) {
-      if (set < now && !is_complete(set, ranks) && run.may_delete(set, ranks))
-        remove_own_files(who, path, set, ranks);
-    }
+  //! Deletes this rank's share of the sets that are no longer kept, while `now` is being saved.
+  void discard(caller who, checkpoint_files const& there, checkpoint_set const& now) const {
+    for (auto const& set : checkpoints_to_delete({{0, there}}, 0, run, keep, {&now, 1}))
+      remove_own_files(who, path, set, there.at(set));
   }
 
   //! Lists the folder into `there` before a run begins, and reports the highest run number and the
   //! newest complete set up to step `last`. If training should instead resume from a set that was
   //! saved after a failure, that set is stored in `*failure`.
   checkpoint_report scan(caller who, checkpoint_listing& there,
-                         std::int64_t last = std::numeric_limits<std::int64_t>::max(),
+                         std::int64_t last = any_checkpoint_step,
                          interrupted_set* failure = nullptr) const {
     return attempt(checkpoint_outcome::failed, [&](checkpoint_report& r) {
       there = list(who);
@@ -128,7 +106,8 @@ struct checkpoint_folder {
             who, "'" + path.string() + "' has a file of run " + std::to_string(r.runs) +
                      ", the highest run number, after which none can come; use a new folder");
       }
-      if (auto const all = there.complete(last); !all.empty()) r.next = all.back();
+      if (auto const all = checkpoints_to_try({{0, there.sets}}, last); !all.empty())
+        r.next = all.front();
       for (auto const& each : interrupted) {
         if (failure == nullptr || each.set.step > last || !each.follows(r.next)) continue;
         *failure = each;

@@ -24,6 +24,7 @@
 #include <scape/detail/checkpoint/migrations/runless_sets.hpp>
 #include <scape/detail/checkpoint/retention.hpp>
 #include <scape/error.hpp>
+#include <scape/limits.hpp>
 
 namespace scape::detail {
 
@@ -69,10 +70,17 @@ inline constexpr std::string_view first_save_marker = "first-save-in-progress";
   int rank = -1;
   bool const has_run = take("run-", set.run) && take("-", set.id);
   bool const valid = take(has_run ? ".step-" : "step-", set.step) && take(".rank-", rank) &&
-                     take("-of-", set.ranks) && rank >= 0 && rank < set.ranks && set.run >= 0 &&
-                     set.run <= most_checkpoint_runs && set.step >= 0 &&
-                     name == checkpoint_file_name(set, rank);
+                     take("-of-", set.ranks) && rank >= 0 && rank < set.ranks &&
+                     set.ranks <= max_shards && set.run >= 0 && set.run <= most_checkpoint_runs &&
+                     set.step >= 0 && name == checkpoint_file_name(set, rank);
   return valid ? std::optional(std::pair(set, rank)) : std::nullopt;
+}
+
+[[nodiscard]] inline std::string first_missing_file(checkpoint_set const& set,
+                                                    std::set<int> const& ranks) {
+  int missing = 0;
+  while (ranks.contains(missing)) ++missing;
+  return checkpoint_file_name(set, missing);
 }
 
 struct checkpoint_listing {
@@ -96,9 +104,7 @@ struct checkpoint_listing {
     for (auto entry = sets.rbegin(); entry != sets.rend(); ++entry) {
       auto const& [set, ranks] = *entry;
       if (first_save && !migrations::is_runless(set)) continue;
-      int missing = 0;
-      while (ranks.contains(missing)) ++missing;
-      return "'" + checkpoint_file_name(set, missing) + "' is missing";
+      return "'" + first_missing_file(set, ranks) + "' is missing";
     }
     return {};
   }
@@ -143,12 +149,18 @@ struct checkpoint_listing {
   return result;
 }
 
-//! Deletes this rank's file of a set. Rank 0 also deletes the files of ranks that no longer exist.
+//! Returns whether `who` prunes the files of `rank`. Rank 0 also has the ranks that no longer
+//! exist.
+[[nodiscard]] inline bool looks_after(caller who, int rank) noexcept {
+  return rank == who.rank || (who.rank == 0 && rank >= who.size);
+}
+
+//! Deletes this rank's share of a set's files.
 inline void remove_own_files(caller who, std::filesystem::path const& folder,
                              checkpoint_set const& set, std::set<int> const& ranks) {
   for (auto const rank : ranks) {
     std::error_code ignored;  // the next save tries again
-    if (rank == who.rank || (who.rank == 0 && rank >= who.size)) {
+    if (looks_after(who, rank)) {
       std::filesystem::remove(folder / checkpoint_file_name(set, rank), ignored);
     }
   }

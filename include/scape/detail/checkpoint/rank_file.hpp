@@ -8,6 +8,7 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <ostream>
 #include <span>
 #include <vector>
@@ -39,7 +40,6 @@ concept library_optimizer = has_parts<Optimizer> || requires {
 //! The sparse_optimizer whose state a rank saves.
 template <class Optimizer>
 struct saved_share {
-  using loaded_state = typename Optimizer::loaded_state;
   Optimizer& optimizer;
   model_part part;
 };
@@ -105,13 +105,13 @@ index_range checked_weights_range(Reader const& from, std::int64_t n, std::int64
 }
 
 //! Reads and validates the header of rank p's saved weights. Returns the range that they occupy in
-//! the vector of n weights.
+//! the vector of `expected` weights. Without that number, the file's own count holds.
 inline index_range read_weights_header(hashing_reader& from, checkpoint_set const& set, int p,
-                                       std::int64_t n) {
+                                       std::optional<std::int64_t> expected) {
   from.expect_magic(weights_magic, "a checkpoint of weights");
   from.expect_same("the format version", from.value(std::uint32_t{}), weights_version);
   auto const got = from.value(std::array<std::int64_t, 7>{});
-  auto const count = from.number(), begin = got[6];
+  auto const count = from.number(), begin = got[6], n = expected.value_or(got[5]);
   from.hash();
   from.expect_same("the model size differs: the weight count n", got[5], n);
   if (got != weights_identity(set, p, n, begin)) {

@@ -27,9 +27,10 @@ struct checkpoint_report {
   std::uint64_t id = 0;       // a random id for the new run; all ranks use rank 0's
   checkpoint_set next;        // the newest complete set that has not been tried yet
   std::uint64_t balance = 0;  // this rank's term of the checksum in shared_reading.hpp
-  std::uint64_t weights = 0;  // the hash of the weights that this rank has saved from
+  std::uint64_t weights = 0;  // the hash of the weights that this rank is about to save from
   bool interrupted = false;   // a set saved after a failure should be tried before `next`
   bool regrouped = false;     // the ranks have changed since the run's last save
+  bool has_written = false;   // this rank's file of the new set exists
   saved_residuals residuals = saved_residuals::per_rank;
   checkpoint_disk disk = checkpoint_disk::shared;
   std::array<char, 512> why = {};

@@ -26,7 +26,8 @@ namespace scape::detail {
 
 //! This holds, for each set, the ranks whose files exist.
 using checkpoint_files = std::map<checkpoint_set, std::set<int>>;
-//! This holds each site's files. A shared folder is a single site.
+//! This holds each site's files. A shared folder is a single site. A set without any file says that
+//! the site has once resumed from it, which proves the set part of that site's history.
 using files_by_site = std::map<int, checkpoint_files>;
 
 inline constexpr std::int64_t any_checkpoint_step = std::numeric_limits<std::int64_t>::max();
@@ -48,6 +49,11 @@ inline constexpr std::int64_t any_checkpoint_step = std::numeric_limits<std::int
     if (is_complete(set, ranks) && set.step <= last) result.push_back(set);
   }
   return result;
+}
+
+inline void add_complete(checkpoint_files& files, checkpoint_set const& set) {
+  auto& ranks = files[set];
+  for (int rank = 0; rank < set.ranks; ++rank) ranks.insert(rank);
 }
 
 //! Returns the files that exist at any site.
@@ -91,8 +97,10 @@ struct checkpoint_run {
   while (!untried.empty()) {
     std::vector<checkpoint_set> offers;
     for (auto const& site : sites) {
-      auto const newest = std::find_if(untried.rbegin(), untried.rend(),
-                                       [&](auto const& set) { return site.second.contains(set); });
+      auto const newest = std::find_if(untried.rbegin(), untried.rend(), [&](auto const& set) {
+        auto const held = site.second.find(set);
+        return held != site.second.end() && !held->second.empty();
+      });
       if (newest != untried.rend()) offers.push_back(*newest);
     }
     order.push_back(std::ranges::max(
@@ -124,7 +132,8 @@ struct checkpoint_run {
   auto const all = union_of(sites);
   std::vector<checkpoint_set> result;
   for (auto const& [set, ranks] : sites.at(site)) {
-    if (set == loaded || (migrations::is_runless(set) && !migrations::is_runless(loaded))) continue;
+    if (set == loaded || ranks.empty()) continue;
+    if (migrations::is_runless(set) && !migrations::is_runless(loaded)) continue;
     auto const known = history.find({set.run, set.id});
     // An incomplete set of a known run is what a killed save has left.
     if (known != history.end() && !is_complete(set, all.at(set))) continue;

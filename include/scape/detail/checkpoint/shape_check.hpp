@@ -5,9 +5,9 @@
 //! Notices a tensor that is loaded into another shape of equal length. A file's header has only
 //! lengths, but its damping section also has the row length of every matrix.
 //!
-//! A reshape may be intended, so it gives a warning. The C interface may refuse one kind: swapped
-//! rows and columns mostly mean that the model's memory order has changed, and then the loaded
-//! weights are scrambled.
+//! A reshape may be intended, so it gives a warning. One kind is refused without allow_reshape:
+//! swapped rows and columns mostly mean that the model's memory order has changed, and then the
+//! loaded weights are scrambled.
 
 #include <algorithm>
 #include <cstdint>

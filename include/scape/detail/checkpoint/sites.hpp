@@ -65,11 +65,14 @@ namespace scape::detail {
 
 //! A file in one site's folder.
 struct site_file {
+  //! An empty file of the kind `resumed` names a set from which the site has once gone on.
+  enum subfolder : std::uint8_t { regular, interrupted, resumed };
+
   checkpoint_set set;
   std::int64_t bytes = 0;
   int rank = 0;   //!< This is the rank in the file's name.
   int site = -1;  //!< It is negative in the padding of a message.
-  bool interrupted = false;
+  subfolder kind = regular;
 };
 
 //! The folders of all sites, during one save or load.
@@ -81,16 +84,18 @@ class site_folders {
 
   [[nodiscard]] caller who() const noexcept { return net_.who; }
   [[nodiscard]] std::filesystem::path const& folder() const noexcept { return folder_; }
-  [[nodiscard]] int site() const noexcept { return site_of_[at(net_.who.rank)]; }
+  [[nodiscard]] int site_of(std::size_t rank) const noexcept { return site_of_[rank]; }
+  [[nodiscard]] int site() const noexcept { return site_of(at(net_.who.rank)); }
   //! Returns this rank's number within its site, and the site's size. The ranks of a site divide
   //! the folder's upkeep by these numbers, as the ranks of a job do with a shared folder.
   [[nodiscard]] caller in_site() const {
     auto const first = site_of_.begin();
     return {net_.who.operation, static_cast<int>(std::count(first, first + net_.who.rank, site())),
-            size_of(site())};
+            static_cast<int>(std::ranges::count(site_of_, site()))};
   }
-  [[nodiscard]] int size_of(int a_site) const {
-    return static_cast<int>(std::ranges::count(site_of_, a_site));
+  //! Collective. Returns once all ranks have called it.
+  void meet() const {
+    net_.on_all([] {});
   }
 
   //! Collective. Completes the set `now` at every site, after each rank has written its own file.
@@ -100,7 +105,7 @@ class site_folders {
     try {
       auto const sizes = net_.ask_all([&] {
         if (failure) std::rethrow_exception(failure);
-        return own_file(now, net_.who.rank, false).bytes;
+        return own_file(now, net_.who.rank, site_file::regular).bytes;
       });
       for (int rank = 0; rank < now.ranks; ++rank)
         files.push_back({now, sizes[at(rank)], rank, site_of_[at(rank)]});
@@ -111,28 +116,53 @@ class site_folders {
     static_cast<void>(spread(files));
   }
 
-  //! Collective. Returns the files of all sites, including those in "interrupted". `there` has this
-  //! rank's listing of its folder.
-  [[nodiscard]] std::vector<site_file> inventory(checkpoint_files const& there) const {
-    auto const local = in_site();
+  //! Collective. Returns the files that list() has returned on all ranks.
+  template <class List>
+  [[nodiscard]] std::vector<site_file> gather_files(List const& list) const {
     std::vector<site_file> own;
-    auto const add = [&](checkpoint_files const& sets, bool interrupted) {
-      for (auto const& [set, ranks] : sets) {
-        for (auto const rank : ranks) {
-          if (rank % local.size == local.rank) own.push_back(own_file(set, rank, interrupted));
-        }
-      }
-    };
-    auto const counts = net_.ask_all([&] {
-      add(there, false);
-      add(list_checkpoints(net_.who, interrupted_folder(folder_), {}).sets, true);
-      return std::ssize(own);
-    });
+    auto const counts = net_.ask_all([&] { return std::ssize(own = list()); });
     own.resize(at(std::ranges::max(counts)));
     if (own.empty()) return own;
     auto all = net_.gather(own);
     std::erase_if(all, [](site_file const& file) { return file.site < 0; });
     return all;
+  }
+  //! Collective. Returns the files of all sites, of every kind. `there` has this rank's listing of
+  //! its folder.
+  [[nodiscard]] std::vector<site_file> inventory(checkpoint_files const& there) const {
+    auto const local = in_site();
+    return gather_files([&] {
+      std::vector<site_file> own;
+      auto const add = [&](checkpoint_files const& sets, site_file::subfolder kind) {
+        for (auto const& [set, ranks] : sets) {
+          for (auto const rank : ranks) {
+            if (rank % local.size == local.rank) own.push_back(own_file(set, rank, kind));
+          }
+        }
+      };
+      add(there, site_file::regular);
+      for (auto const kind : {site_file::interrupted, site_file::resumed})
+        add(list_checkpoints(net_.who, folder_of(kind), {}).sets, kind);
+      return own;
+    });
+  }
+  //! Returns an inventory() in the form of retention.hpp, with an entry for every site.
+  [[nodiscard]] files_by_site by_site(std::span<site_file const> files) const {
+    files_by_site folders;
+    for (auto const each : site_of_) folders.try_emplace(each);
+    for (auto const& file : files) {
+      if (file.kind == site_file::regular) folders[file.site][file.set].insert(file.rank);
+      if (file.kind == site_file::resumed) folders[file.site].try_emplace(file.set);
+    }
+    return folders;
+  }
+  //! Records that this site goes on from `set`. A site that returns after the set's run has been
+  //! pruned here can then tell that its own files of that run are predecessors.
+  void note_resumption(checkpoint_set const& set) const try {
+    if (net_.who.rank != site()) return;
+    std::filesystem::create_directories(folder_of(site_file::resumed));
+    create_if_missing(folder_of(site_file::resumed) / checkpoint_file_name(set, 0));
+  } catch (std::system_error const&) {  // NOLINT(bugprone-empty-catch): more is then set aside
   }
 
   //! Collective. Copies each of `files` once to every site that lacks it, and returns the paths
@@ -165,12 +195,16 @@ class site_folders {
     std::size_t turn = 0;
   };
 
-  [[nodiscard]] std::filesystem::path path_of(site_file const& file) const {
-    return (file.interrupted ? interrupted_folder(folder_) : folder_) /
-           checkpoint_file_name(file.set, file.rank);
+  [[nodiscard]] std::filesystem::path folder_of(site_file::subfolder kind) const {
+    if (kind == site_file::regular) return folder_;
+    return kind == site_file::interrupted ? interrupted_folder(folder_) : folder_ / "resumed";
   }
-  [[nodiscard]] site_file own_file(checkpoint_set const& set, int rank, bool interrupted) const {
-    site_file file{set, 0, rank, site(), interrupted};
+  [[nodiscard]] std::filesystem::path path_of(site_file const& file) const {
+    return folder_of(file.kind) / checkpoint_file_name(file.set, file.rank);
+  }
+  [[nodiscard]] site_file own_file(checkpoint_set const& set, int rank,
+                                   site_file::subfolder kind) const {
+    site_file file{set, 0, rank, site(), kind};
     file.bytes = static_cast<std::int64_t>(std::filesystem::file_size(path_of(file)));
     return file;
   }

@@ -12,7 +12,6 @@ struct binding_choices {
   //! Whether all groups take the first rank's learning rate in each step, so that ranks with other
   //! rates keep equal weights. It suits a binding whose steps have one rate and no other argument.
   bool follows_first_rate = false;
-  bool refuses_swapped_shapes = false;  //!< See shape_check.
   //! Whether a failed run always restarts from files, which hold each rank's own node part. The
   //! other weights then need not survive an abort, so the node gathers them without staging.
   bool restarts_after_failure = false;

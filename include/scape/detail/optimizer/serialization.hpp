@@ -57,7 +57,7 @@ template <communicator C>
   auto const& o = s.config.options;
   checkpoint_loader loader(op, {std::string(s.config.rule), o.lag, 0, 0, o.beta1}, s.model(),
                            s.where, sections_of(s), s.damping ? &s.damping->plan() : nullptr);
-  if (s.binding.audits) loader.check_shapes(s.binding.refuses_swapped_shapes);
+  if (s.binding.audits) loader.check_shapes(!o.allow_reshape);
   if (s.binding.audits && !s.rates.values().empty()) loader.read_rates();
   if (s.binding.audits && !s.jumps.values().empty()) loader.read_history();
   return loader;

@@ -106,7 +106,6 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
     auto const loaded = opt->load(checkpoints, weights);
     if (loaded && first) {
       result.steps = read_curve(curve, opt->calls());
-      if (!loaded->passed_over.empty()) fmt::print(stderr, "{}\n", loaded->passed_over);
     } else if (!loaded) {
       result.steps = migrations::resume(*opt, weights, s, r);
     }

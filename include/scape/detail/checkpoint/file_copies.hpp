@@ -125,7 +125,7 @@ class file_copies {
   //! Collective over the whole job. Throws checkpoint_error on all ranks if any copy has failed.
   void run(std::size_t round_bytes) {
     using clock = std::chrono::steady_clock;
-    struct progress {
+    struct stage {
       copy_pace::duration took;
       std::int64_t left;
     };
@@ -135,9 +135,9 @@ class file_copies {
       left = run_stage(first, pace.bytes(), round_bytes);
       first += pace.bytes();
       auto const ranks = net_->gather(std::vector{
-          progress{std::chrono::duration_cast<copy_pace::duration>(clock::now() - start), left}});
-      pace.record(std::ranges::max(ranks, {}, &progress::took).took);
-      left = std::ranges::max(ranks, {}, &progress::left).left;
+          stage{std::chrono::duration_cast<copy_pace::duration>(clock::now() - start), left}});
+      pace.record(std::ranges::max(ranks, {}, &stage::took).took);
+      left = std::ranges::max(ranks, {}, &stage::left).left;
     }
     // A sender's failure explains a receiver's mismatch, so it is reported first.
     auto const mismatches = net_->ask_all([&] {

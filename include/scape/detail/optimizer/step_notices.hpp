@@ -37,7 +37,7 @@ class step_notices {
                 ? "All ranks use the learning rate of rank 0"
                 : "Each shard follows its owner's, and with damping the weights drift apart");
     warn_if(notice_kind::other_weights, who, step, "weights",
-            "The ranks train different models, and a checkpoint would mix their shards");
+            "The ranks train different models, and cannot save a checkpoint");
   }
   //! Throws peer_error if a rank's shares have made it choose other substitutes. That `matters`
   //! only in a step that refreshes damping bases.

@@ -74,7 +74,7 @@ TEST_CASE("a run does not delete what another run is writing") {
 }
 
 TEST_CASE("whatever writes and copies fail, every site keeps its newest set and stays bounded") {
-  std::mt19937 random(3);
+  std::mt19937 random(3);  // NOLINT(bugprone-random-generator-seed): the test is repeatable
   detail::checkpoint_run const run{.number = 1, .id = 7};
   for (int const keep : {0, 1, 2}) {
     files_by_site sites{{0, {}}, {1, {}}};

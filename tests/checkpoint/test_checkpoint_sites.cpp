@@ -568,7 +568,8 @@ TEST_CASE("a long copy begins with a short stage, and all ranks meet after each"
     fuse life;
     auto ranks = job.by_nodes(rank, life);
     auto net = detail::network_of_nodes({"test", rank, 4}, host_context{}, ranks);
-    net.exchange = [&, exchange = net.exchange](auto where, auto const& traffic, auto... rest) {
+    net.exchange = [&, exchange = net.exchange](auto where, auto const& traffic,
+                                                auto const&... rest) {
       stages[at(rank)].push_back(traffic.out.empty() ? 0 : traffic.out[0].length);
       exchange(where, traffic, rest...);
     };

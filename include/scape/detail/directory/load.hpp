@@ -76,7 +76,7 @@ std::optional<loaded_checkpoint> load_newest(directory_call<Optimizer> const& ca
     });
     plan.offer(own);
     ranks = call.gather_reports(own);
-    if (auto const why = folder.why_unusable(result.set, ranks); !why.empty()) {
+    if (auto const why = folder.why_unusable(result.set, ranks); !why.empty() || !state) {
       add_note(result.passed_over, why);
       plan.abandon_attempt();
       continue;

@@ -25,7 +25,7 @@ from typing import Literal, NamedTuple
 LAYERS = (
     *("_version", "_cpu_check", "_core", "_torch", "_comm", "_model", "_engine", "_watch", "_step"),
     *("_state", "_regroup", "_optimizer", "optimizer", "amp", "_check", "check", "_frameworks"),
-    *("_compare", "integrations", ""),
+    *("_checkpoints", "checkpoints", "export", "_compare", "integrations", ""),
 )
 # Integrations that may import another.
 BUILT_ON = (("trainer", "accelerate"), ("torchtitan", "torchft"))
@@ -63,6 +63,8 @@ WEIGHTS_ONLY = "torch.load(weights_only=True)"
 MAY_LOAD = {
     "scape._comm.plain": [WEIGHTS_ONLY],
     # Files of checkpoints.
+    "scape._checkpoints.folder": [WEIGHTS_ONLY],
+    "scape._checkpoints.migrations": [WEIGHTS_ONLY, "pickle.Unpickler"],  # with a list of classes
     "scape._state.rank_files": [WEIGHTS_ONLY],
     "scape._state.stored": ["pickle.Unpickler"],  # with a list of the classes that it accepts
     "scape.integrations._shared.untrained_models": [WEIGHTS_ONLY],

@@ -18,7 +18,7 @@ python_tools() {
       --override-channels --channel conda-forge python=3.12
   fi
   [ -x "$env/bin/pip" ] || "$python" -m venv "$env"
-  pip_install numpy pytest build
+  pip_install numpy safetensors pytest build
 }
 
 torch() { pip_install torch; }
@@ -105,7 +105,7 @@ oldest_torch() {
   local version python=$env/bin/python env=$PWD/build/oldest_torch_env
   version=$(sed -n 's/^dependencies = .*"torch >=\([0-9.]*\)".*/\1/p' examples/pytorch/pyproject.toml)
   [ -x "$env/bin/pip" ] || "$python" -m venv "$env"
-  pip_install "torch==${version:?}.*" numpy pytest # It takes 5 GB, and Python 3.12 at most.
+  pip_install "torch==${version:?}.*" numpy safetensors pytest # 5 GB, and Python 3.12 at most
   pip_install --no-deps --force-reinstall build/pytorch_wheel/*.whl
   SCAPE_TEST_TIMEOUT=600 on_cpus pytorch 'not slow'
 }

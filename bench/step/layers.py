@@ -32,7 +32,6 @@ import itertools
 import math
 import random
 import time
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from pathlib import Path
@@ -123,7 +122,6 @@ def pass_early_steps(
     for _ in range(EARLY_STEPS):
         step()
     model.sleep = sleep
-    warnings.filterwarnings("ignore", "scape: this is one rank's part")  # every rank saves
     torch.save(optimizer.state_dict(), saved)
 
 

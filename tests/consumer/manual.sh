@@ -62,7 +62,7 @@ case $3 in
     sed 1d README_1.inc | g++ -std=c++20 -fsyntax-only -Iscape/include -x c++ - # has its headers
     sed 1d guide_1.inc >app.cpp
     cp guide_1.cmake CMakeLists.txt
-    sh -eux guide_7.sh | grep '^step' >output
+    sh -eux guide_8.sh | grep '^step' >output
     [ "$(cut -d : -f 1 output | xargs)" = "$(seq -f 'step %g' 0 50 350 | xargs)" ]
     grep -q '^step 350: loss 0\.0' output
     ;;

@@ -12,11 +12,12 @@ import pytest
 import torch
 from forking import need_gpus
 from manual_blocks import ROOT, manual_blocks
+from safetensors.torch import load_file
 
 pytestmark = pytest.mark.slow  # every torchrun and every worker imports torch
 
 COMMANDS = [b.code for p in ("guide.md", "pytorch/launching.md") for b in manual_blocks(p, "sh")]
-COMPARISON, SCRIPT, PER_SITE = (block.code for block in manual_blocks("guide.md", "python"))
+COMPARISON, SCRIPT = (block.code for block in manual_blocks("guide.md", "python"))
 STAND_INS = {
     "scontrol": '[ "$*" = "show hostnames $SLURM_JOB_NODELIST" ] && printf "localhost\\nother\\n"',
     "srun": """
@@ -93,6 +94,9 @@ def test_the_guides_script_trains_and_resumes_bitwise(start, tmp_path):
     (tmp_path / "model.pt").rename(tmp_path / "resumed.pt")
     assert min(losses_in(output_of(start(f"rm -r checkpoints && {more}")))) == 25
     assert same_weights(tmp_path / "model.pt", tmp_path / "resumed.pt")
+    output_of(start(shell_block("scape.export").replace("python", f'"{sys.executable}"')))
+    exported = load_file(tmp_path / "model.safetensors")
+    assert all(torch.equal(exported[k], t) for k, t in torch.load(tmp_path / "model.pt").items())
 
 
 @pytest.mark.gpu_only
@@ -113,10 +117,9 @@ def test_the_guides_script_trains_and_resumes_on_gpus(start, tmp_path, device_ty
 
 
 def test_each_of_two_sites_restarts_alone(start, tmp_path):
-    script = re.sub(r"(?s)def save\(.*?\n(?=def clock\()", PER_SITE, SCRIPT)
     for site in range(2):
         (tmp_path / f"site-{site}").mkdir()
-        (tmp_path / f"site-{site}" / "my_train.py").write_text(script)
+        (tmp_path / f"site-{site}" / "my_train.py").write_text(SCRIPT)
     command = "cd site-$NODE && " + shell_block('--ranks-per-node "$GPUS"')
     output = output_of(*[start(command, HEAD="127.0.0.1", NODE=n, GPUS=2) for n in range(2)])
     assert losses_in(output)[200] < 0.01
@@ -142,12 +145,13 @@ def test_the_job_resumes_after_a_failure_and_on_fewer_nodes(start, tmp_path):
         return output_of(start(shell_block("#SBATCH"), script.name, **slurm))
 
     fail_once = "    if (step, rank) == (135, 1) and not os.path.exists('failed'):\n"
-    fail_once += "        Path('failed').touch(), os._exit(1)\n"
+    fail_once += "        open('failed', 'w'), os._exit(1)\n"
     script.write_text(SCRIPT.replace("    opt.step()\n", fail_once + "    opt.step()\n"))
     output = submit(2)
     assert [output.count(f"step {step}:") for step in (100, 125, 150)] == [1, 2, 1]
     assert losses_in(output)[200] < 0.01
 
-    (tmp_path / "checkpoints/200/.metadata").unlink()  # as after a kill during that save
+    (part,) = tmp_path.glob("checkpoints/*.step-200.part-1-*")
+    part.unlink()  # as after a kill during that save
     fewer = losses_in(submit(1))
     assert min(fewer) == 125 and fewer[200] < 0.01

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import warnings
 from pathlib import Path
 
 import scape
@@ -35,9 +34,7 @@ class Run:
 
     def save(self, folder: Path) -> None:
         dcp.save(self._both, checkpoint_id=folder / "dcp")
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "scape: this is one rank's part")
-            self._write(folder / f"own{dist.get_rank()}")
+        self._write(folder / f"own{dist.get_rank()}")
         last = dist.get_world_size() - 1
         self.optimizer.consolidate_state_dict(to=last)
         if dist.get_rank() == last:

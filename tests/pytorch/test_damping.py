@@ -28,7 +28,6 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-pytestmark = pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
 on_host = pytest.mark.gloo_only("it does not depend on the device")
 
 DAMPED = {"damping": 4, "ramp_steps": None, "wire": "float4"}

@@ -19,7 +19,6 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-pytestmark = pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
 kills = pytest.mark.gloo_only("a killed rank's NCCL peers wait for their timeout")
 
 STEPS = 4

@@ -145,6 +145,5 @@ def exceeds_its_memory():
         assert torch.equal(ends[0][0], ends[1][0]) and ends[1][1] < ends[0][1]
 
 
-@pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
 def test_a_flush_a_denser_state_and_a_higher_density_give_the_same_bits_in_less_memory(ranks):
     ranks(2, exceeds_its_memory)

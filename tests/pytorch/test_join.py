@@ -123,7 +123,6 @@ def resumes():
     assert gap(straight[0], resumed[0]) == 0
 
 
-@pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
 def test_a_run_resumes_bitwise_after_an_uneven_epoch(ranks):
     ranks(2, resumes)
 

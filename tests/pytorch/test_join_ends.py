@@ -15,7 +15,7 @@ from torch.distributed.algorithms.join import Join
 from torch.distributed.device_mesh import init_device_mesh
 
 RECIPE = {"damping": 8, "delay": 1}
-pytestmark = pytest.mark.filterwarnings("ignore:scape. (set .damping|this is one rank's part)")
+pytestmark = pytest.mark.filterwarnings("ignore:scape. set .damping")
 
 
 def sharded(model):

@@ -218,7 +218,6 @@ def restarted_adapter():
         assert model[2].weight.any() and equal_on_all_ranks(model)
 
 
-@pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
 def test_removing_a_state_cancels_the_pending_update(ranks):
     ranks(2, restarted_adapter)
 

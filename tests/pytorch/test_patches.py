@@ -16,6 +16,10 @@ from scape._comm import topology
 from scape._comm.script_collectives import guard_script_collectives
 from scape._torch import patches
 from scape._torch.patches import Patch
+from torch.distributed.checkpoint.state_dict import (
+    get_optimizer_state_dict,
+    set_optimizer_state_dict,
+)
 from torch.nn.utils import clip_grad_norm_
 from torch.utils.checkpoint import checkpoint
 
@@ -25,6 +29,11 @@ CPU = torch.device("cpu")
 def reload(model):
     dcp.save(model.state_dict(), checkpoint_id="saved")
     dcp.load(model.state_dict(), checkpoint_id="saved")
+
+
+def reload_optimizer(model):
+    optimizer = torch.optim.AdamW(model.parameters())
+    set_optimizer_state_dict(model, optimizer, get_optimizer_state_dict(model, optimizer))
 
 
 def reentrant_forward(model):
@@ -46,6 +55,8 @@ CASES = {
     Patch.SHUTDOWN: ("_end_tails", lambda _: dist.destroy_process_group(dist.new_group())),
     Patch.PLANNER: ("_set_up_planner", reload),
     Patch.READER: ("_read_data", reload),
+    Patch.FULL_STATE: ("_get_full_state", reload_optimizer),
+    Patch.SET_STATE: ("_set_full_state", reload_optimizer),
     Patch.ASYNC_SAVE: (
         "_execute_save",
         lambda m: dcp.async_save(m.state_dict(), checkpoint_id="saved").result(),

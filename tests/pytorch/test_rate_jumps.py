@@ -15,7 +15,6 @@ from torch import nn
 RECIPE = {"damping": 8, "delay": 1, "ramp_steps": 0}
 LOW, HIGH, JUMP = 1e-4, 3e-3, 34
 on_host = pytest.mark.gloo_only("decided on the host")
-pytestmark = pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
 
 
 def waiting_steps(model, optimizer, steps):

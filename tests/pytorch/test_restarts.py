@@ -21,7 +21,6 @@ from torch import nn
 RECIPE = {"damping": 8, "delay": 1, "overlap_backward": True}
 UNDAMPED = {"damping": 0, "ramp_steps": 0}
 on_host = pytest.mark.gloo_only("these results are the same on every device")
-pytestmark = pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
 
 
 def set_rate(optimizer, rate):

@@ -15,7 +15,6 @@ from torch import nn
 RECIPE = {"recipe": "recommended", "ramp_steps": 8}
 PLAIN = {"delay": 0}
 on_host = pytest.mark.gloo_only("long runs, whose steps are the same on every device")
-pytestmark = pytest.mark.filterwarnings("ignore:scape. this is one rank's part")
 
 
 class Schedule(NamedTuple):

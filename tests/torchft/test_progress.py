@@ -56,6 +56,8 @@ def script(replica, log, *, loads=0, epoch=10**9, options=None, in_step=None, **
         saved = model.state_dict(), optimizer.state_dict()
         model, optimizer = build()
         model.load_state_dict(saved[0]), optimizer.load_state_dict(saved[1])
+    # The replicas' states stand for checkpoints of one training.
+    optimizer._training.lineage = optimizer._training.lineage._replace(training=1)
     member = Membership(optimizer, **arguments)
     signal.signal(signal.SIGTERM, lambda *_: member.leave())
     total = member.step // epoch * epoch

@@ -8,21 +8,25 @@
     ...  # the training loop
     opt.deliver()
 
-`compare` trains your model with both optimizers on one machine.
+`Checkpoints` saves and resumes a run. `compare` trains your model with both optimizers on one machine.
 
 See docs/guide.md in the repository.
 """
 
 from . import _cpu_check  # noqa: F401 (the check must precede _core)
+from ._checkpoints.folder import CheckpointError
 from ._comm.communicator import PeerError
 from ._compare.compare import compare
 from ._compare.comparison import Comparison, Curves
 from ._state.migrations import LoadPlanner
 from ._version import __version__ as __version__
 from .amp import GradScaler
+from .checkpoints import Checkpoints
 from .optimizer import SparseAdamS, SparseAdamW
 
 __all__ = [
+    "CheckpointError",
+    "Checkpoints",
     "Comparison",
     "Curves",
     "GradScaler",

@@ -21,6 +21,7 @@ from ._model.selection import Entry, entries_of
 from ._optimizer import delivery, recipe_parts
 from ._optimizer.averaging import add_second_optimizer
 from ._optimizer.checkpointer import Checkpointer
+from ._optimizer.full_state import extend_full_state_dict
 from ._optimizer.join_hook import Hook
 from ._optimizer.micro_batches import MicroBatches
 from ._optimizer.parameter_change import train_new_parameters
@@ -262,6 +263,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         self._training.build(process_group)
         recipe_parts.match_followers(self._training)
         extend_default_planner()
+        extend_full_state_dict()
 
     def __repr__(self) -> str:
         name, _, groups = super().__repr__().partition("\n")
@@ -474,7 +476,8 @@ class SparseOptimizer(torch.optim.Optimizer):
     @on_own_device
     def state_dict(self) -> dict[str, Any]:
         """This rank's part of the state, which is what torch.distributed.checkpoint wants from each
-        rank; on one that `consolidate_state_dict` chose, the whole state.
+        rank; on one that `consolidate_state_dict` chose, the whole state. Pickling a part, as
+        `torch.save` does, waits for the other ranks to pickle theirs, or raises RuntimeError.
 
         With `save_mean_residual` every rank calls it, unless all have called it or
         `consolidate_state_dict` since the last step.
@@ -509,7 +512,7 @@ class SparseOptimizer(torch.optim.Optimizer):
 
     def release_consolidated_state(self) -> None:
         """Frees what `consolidate_state_dict` gathered, without waiting for the next step."""
-        self._replica.saved.whole_state = None
+        self._replica.saved.whole_state, self._replica.saved.is_consolidated = None, False
 
     def regroup(
         self, process_group: dist.ProcessGroup | None, *, leave: bool = False

@@ -44,7 +44,17 @@ class Matrices(NamedTuple):
     transposed: bool = False
 
 
+class SavedLayer(nn.Module):  # type: ignore[misc]
+    """Stands in for the module of a parameter that comes from a checkpoint."""
+
+    def __init__(self, weight: nn.Parameter, layer: Layer) -> None:
+        super().__init__()
+        self.weight, self.layer = weight, layer
+
+
 def _layer_of(module: nn.Module) -> Layer:
+    if isinstance(module, SavedLayer):
+        return module.layer
     if isinstance(module, (nn.Conv1d, nn.Conv2d, nn.Conv3d)):
         return Layer.CONVOLUTION
     if isinstance(module, (nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d)):

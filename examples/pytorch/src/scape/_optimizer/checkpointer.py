@@ -4,8 +4,8 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -22,7 +22,6 @@ from .._state.adamw import AdamWState, is_adamw_state
 from .._state.failed import FailedState
 from .._state.format import (
     KEY,
-    Part,
     expect_describable,
     find_parts,
     gather_parts,
@@ -34,6 +33,7 @@ from .._state.format import (
 )
 from .._state.load import SavedState
 from .._state.local import OverwriteWarning
+from .._state.lone_saves import Meeting, Part
 from .._step.replica import Replica
 from .parameter_change import tensors_with_state, training_only
 from .training import Training, on_own_device
@@ -46,7 +46,7 @@ class Checkpointer:
     parameter groups and the state-dict hooks.
     """
 
-    def __init__(self, training: Training, on_load: Callable[[], None]) -> None:
+    def __init__(self, training: Training, on_load: Callable[[int | None], None]) -> None:
         self._training, self._on_load = training, on_load
         self._overwrite_warning: OverwriteWarning | None = None
 
@@ -65,6 +65,30 @@ class Checkpointer:
         # Free the previous consolidated state before gathering the new one.
         replica.saved.whole_state = None
         replica.saved.whole_state = gather_parts(self._own_parts(), replica.replicas, to)
+        replica.saved.is_consolidated = True
+
+    @contextmanager
+    def whole_for_a_while(self, on_all: bool) -> Iterator[None]:
+        """Collective, unless the script has consolidated the state. Within the block, state_dict()
+        is the whole state on rank 0, or `on_all` ranks."""
+        replica = self._replica
+        size = replica.replicas.size
+        if replica.saved.is_consolidated:
+            yield
+            return
+        self.expect_consolidation(0)
+        if size > 1:
+            self._meeting("full").expect_all("have asked for full_state_dict=True")
+        gathered = [self.gathered_parts(to) for to in range(size if on_all else 1)]
+        replica.saved.whole_state = next(filter(None, gathered), None)
+        try:
+            yield
+        finally:
+            replica.saved.whole_state = None
+
+    def _meeting(self, purpose: str) -> Meeting:
+        occasion = purpose, self._training.lineage.job, self._replica.calls
+        return Meeting(self._replica.replicas, occasion)
 
     @on_own_device
     def gathered_parts(self, to: int) -> dict[str, Any] | None:
@@ -100,9 +124,11 @@ class Checkpointer:
             try:
                 self._replica.settle("state_dict()")
                 self._training.follow_changes()
-                own = dict if self._replica.replicas.size == 1 else Part
-                whole = self._replica.saved.whole_state
-                return {**whole} if whole else own(self._own_parts())
+                if whole := self._replica.saved.whole_state:
+                    return {**whole}
+                if self._replica.replicas.size == 1:
+                    return self._own_parts()
+                return Part(self._own_parts(), self._meeting("save"))
             except PeerError as error:
                 # A peer can fail while we wait for the masks, a delayed step or the mean residual.
                 self._replica.interrupt(error)
@@ -216,7 +242,7 @@ class Checkpointer:
         training.has_state |= saved.step > 0 or bool(training.inventory.local)
         training.resets = 0
         self._replica.audit.restart()
-        self._on_load()
+        self._on_load(saved.training if isinstance(saved, SavedState) else None)
 
     def _read(self, state_dict: dict[str, Any]) -> SavedState | AdamWState:
         if isinstance(state_dict.get("state"), dict) and "param_groups" in state_dict:
@@ -262,4 +288,6 @@ class Checkpointer:
         entries = named_entries(groups, training.rank_local.model)
         untrained = [name for name, p, _ in entries if p not in present]
         settings = saved_settings.record_of(training.options)
-        return own_parts(self._replica, groups, means, untrained, settings)
+        # The id is random, and so is stored only where newcomers' states are compared by it.
+        origin = {"training": training.lineage.training} if self._replica.regrouped else {}
+        return own_parts(self._replica, groups, means, untrained, {"settings": settings, **origin})

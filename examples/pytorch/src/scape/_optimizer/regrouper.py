@@ -171,9 +171,9 @@ class Regrouper:
         first, *others = (each.parts for each in self._replicas)
         return [*first.groups, *first.linking(others)]
 
-    def note_loaded(self) -> None:
+    def note_loaded(self, training: int | None) -> None:
         """Starts a new run id after a load, so that no regroup mixes old and loaded states."""
-        self._training.lineage = self._training.lineage.after_load(self._replica.calls)
+        self._training.lineage = self._training.lineage.after_load(self._replica.calls, training)
         self._pending = None
 
     @on_own_device

@@ -28,16 +28,19 @@ class Lineage(NamedTuple):
         job: the id of the set of ranks that holds the state.
         began_at: the step at which the run began, or None once it has stepped and then regrouped. A
             state that is still at this step was only created or loaded, so it may join any run.
+        training: an id that, unlike `run`, a checkpoint of regrouped ranks keeps.
     """
 
     run: int
     generation: int
     job: int
     began_at: int | None
+    training: int
 
     @staticmethod
     def begin(job: int, step: int = 0) -> Lineage:
-        return Lineage(derived_id("run", job), 0, job, step)
+        return Lineage(derived_id("run", job), 0, job, step, job)
 
-    def after_load(self, step: int) -> Lineage:
-        return Lineage.begin(derived_id("load", self.job), step)
+    def after_load(self, step: int, training: int | None) -> Lineage:
+        loaded = Lineage.begin(derived_id("load", self.job), step)
+        return loaded._replace(training=training or loaded.training)

@@ -65,7 +65,7 @@ class JoinRequest(NamedTuple):
         scales: whether the rank uses an enabled scape.GradScaler.
         script: the result of ScriptTransfer.offer, which describes the script's own state.
         follows_furthest: whether a membership service vouches that all ranks belong to one run. The
-            state with the most steps then wins, and no rank is refused for its state's origin.
+            state with the most steps then wins, unless it was loaded from another training.
     """
 
     nonce: int
@@ -152,7 +152,7 @@ def _as_one_run(members: Sequence[Member]) -> list[Member]:
 
     def renumbered(claim: Claim) -> Claim:
         generation = order.index(standing(claim))
-        return claim._replace(lineage=Lineage(1, generation, claim.lineage.job, None))
+        return claim._replace(lineage=Lineage(1, generation, claim.lineage.job, None, 1))
 
     return [member._replace(claims=[*map(renumbered, member.claims)]) for member in members]
 
@@ -162,7 +162,7 @@ def _choose(every: Sequence[JoinRequest], members: Sequence[Member]) -> tuple[in
     contributes. detail/regroup/choice.hpp has the rules and the meaning of negative indices."""
 
     def for_core(claim: Claim, is_pending: bool) -> _core.Claim:
-        (run, generation, job, _), *counts = claim
+        (run, generation, job, *_), *counts = claim
         return _core.Claim(run, generation, job, *counts, claim.has_stepped, is_pending)
 
     if all(each.follows_furthest for each in every):
@@ -185,6 +185,28 @@ def refusals(every: Sequence[JoinRequest]) -> dict[int, str]:
             )
         elif any(every[other].leaves != each.leaves for other in nodes[rank]):
             found.setdefault(rank, "leave differs between the ranks of its node")
+    if all(each.follows_furthest for each in every):
+        found.update(_foreign_checkpoints(_members(every, found)))
+    return found
+
+
+def _foreign_checkpoints(members: Sequence[Member]) -> dict[int, str]:
+    """Refuses the members whose checkpoint would replace the live state of another training."""
+    running = _running(members)
+    live = [claim for each in members for claim in each.claims if claim.lineage.run in running]
+    if not live:
+        return {}
+    trainings = {claim.lineage.training for claim in live}
+    furthest, found = max(live, key=lambda claim: claim.steps), {}
+    for member in (each for each in members if each.claims):
+        claim = member.claims[0]
+        is_ahead = claim.steps > furthest.steps + _core.MOST_STEPS_APART
+        if is_ahead and claim.lineage.training not in trainings:
+            reason = (
+                f"it has loaded step {claim.calls} of another training than this run, which is at "
+                f"step {furthest.calls}; start it without that checkpoint, or end the run first"
+            )
+            found.update(dict.fromkeys(member.ranks, reason))
     return found
 
 
@@ -267,5 +289,5 @@ class Roster:
         job = derived_id(*(each.nonce for each in self.every))
         if self.claim is None:
             return Lineage.begin(job)
-        run, generation, _, began_at = self.claim.lineage
-        return Lineage(run, generation + 1, job, None if self._is_running else began_at)
+        run, generation, _, began_at, training = self.claim.lineage
+        return Lineage(run, generation + 1, job, None if self._is_running else began_at, training)

@@ -21,11 +21,8 @@ being loaded, any byte tensor may be replaced by a Stored, which reads lazily fr
 
 from __future__ import annotations
 
-import copy
 import json
-import warnings
 import zlib
-from collections import OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -49,21 +46,6 @@ KEY = "scape"
 _FAILED = "-failed"
 Parts = dict[str, Any]
 Notes = dict[str, Any]
-
-
-class Part(dict[str, Any]):
-    """One rank's part of the state. Pickling it warns, since scripts often save on rank 0 only."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        warnings.warn(
-            "scape: this is one rank's part of the optimizer's state; if other ranks do not save "
-            "theirs too, call consolidate_state_dict() on every rank before state_dict()",
-            stacklevel=2,
-        )
-        return OrderedDict, (), None, None, iter(self.items())
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> Part:
-        return Part({key: copy.deepcopy(value, memo) for key, value in self.items()})
 
 
 def rank_of(key: str) -> str:
@@ -111,7 +93,7 @@ def own_parts(
     groups: Sequence[dict[str, Any]],
     means: list[np.ndarray] | None,
     untrained: Sequence[str],
-    settings: Mapping[str, Any],
+    of_run: Mapping[str, Any],
 ) -> Parts:
     """Returns this rank's state entries, in the format that the module's docstring describes.
 
@@ -121,7 +103,7 @@ def own_parts(
     from that list. If the list is empty, the call is collective and fills it.
 
     `untrained` names the parameters that the groups list, but that the optimizer has not trained.
-    For `settings`, see saved_settings.py.
+    `of_run` has further notes: "settings", for which see saved_settings.py, and "training".
     """
     expect_describable(replica)
     local_names = [p.name for p in replica.local.parameters]
@@ -140,7 +122,7 @@ def own_parts(
         ],
         **delay_notes(replica),
         **replica.schedule.notes(),
-        "settings": settings,
+        **of_run,
         **({"repeats": replica.repeats} if replica.repeats else {}),
         **({"untrained": untrained} if untrained else {}),
         **({"rank_local": local_names} if local_names else {}),

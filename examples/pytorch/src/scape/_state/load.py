@@ -38,6 +38,7 @@ class SavedState:
     Attributes:
         step: how many steps the run had taken.
         groups: the options of the groups as this rank saved them, if the state has them.
+        training: the id that Lineage describes, if the state has it.
     """
 
     # The (taken, skipped) step counts to resume from. Set only for the state of a failed step.
@@ -59,6 +60,7 @@ class SavedState:
         self._check_notes()
         self._deferred = unpack_deferred(parts.get(f"{own}{DEFERRED}"))
         self.groups: list[dict[str, Any]] | None = self._notes.get("groups")
+        self.training: int | None = self._notes.get("training")
         saved_sets = range(len(self._notes["buckets"]))
         # Read this rank's records into memory, since the engines may load them without conversion.
         for key in (record_key(own, b) for b in saved_sets if self._same):

@@ -88,6 +88,7 @@ class SaveCache:
     """Caches the results of a collective save, so that a rank can later call state_dict() alone."""
 
     whole_state: dict[str, Any] | None = None
+    is_consolidated: bool = False  # This says on all ranks whether one has `whole_state`.
     residual_means: list[Any] = field(default_factory=list)
 
 

@@ -35,6 +35,18 @@ foreach_norm = torch._foreach_norm
 disable_torch_function = torch._C.DisableTorchFunction
 # The function that a torch.save() pickle calls to rebuild a tensor.
 TENSOR_UNPICKLER = "_rebuild_tensor_v2"
+# These are the classes and functions, by module, that the pickle of DCP's metadata calls.
+DCP_METADATA_NAMES = {
+    "pathlib": ["PosixPath"],
+    "pathlib._local": ["PosixPath"],
+    "torch": ["Size"],
+    "torch.serialization": ["_get_layout"],
+    "torch.distributed.checkpoint.filesystem": ["_StorageInfo"],
+    "torch.distributed.checkpoint.metadata": [
+        *("Metadata", "MetadataIndex", "StorageMeta", "TensorProperties", "_MEM_FORMAT_ENCODING"),
+        *("BytesStorageMetadata", "ChunkStorageMetadata", "TensorStorageMetadata"),
+    ],
+}
 
 # CUDA. current_stream_address is cheaper than current_stream(), because it makes no Stream object.
 # It is None in CPU-only builds of torch.

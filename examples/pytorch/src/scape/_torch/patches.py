@@ -42,6 +42,9 @@ class Patch(Enum):
     # Used by _state/dcp.py.
     PLANNER = "distributed.checkpoint.DefaultLoadPlanner.set_up_planner", "reshard in dcp.load"
     READER = "distributed.checkpoint.FileSystemReader.read_data", "read only its part of a state"
+    # Used by _optimizer/full_state.py.
+    FULL_STATE = "distributed.checkpoint.state_dict._get_optim_state_dict", "gather a full state"
+    SET_STATE = "distributed.checkpoint.state_dict._load_optim_state_dict", "load a full state"
     # Used by _state/async_save.py.
     ASYNC_SAVE = (
         "distributed.checkpoint._async_thread_executor._ThreadBasedAsyncCheckpointExecutor"

@@ -1,0 +1,127 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The background work of a save: writing, copying to the other sites, and pruning.
+
+Each save queues one round on all ranks. A round copies the newest complete checkpoint, so on a
+slow link the copies skip some saves, and no save waits for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from concurrent import futures
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from .. import _core
+from .._comm.lifeline import PeerError
+from .._comm.notices import log
+from .._comm.side_channel import in_background
+from .folder import FIRST_SAVE, CheckpointError, Key, Listing, Part, is_complete
+from .sites import BySite, Sites
+
+
+class Run(NamedTuple):
+    """A run lasts from a load, or a first save, until the ranks change.
+
+    Attributes:
+        seen: the files that this rank's folder had when the run began.
+        parent: the checkpoint that the run continues, if any.
+    """
+
+    number: int
+    id: int
+    seen: Listing
+    parent: Key | None
+
+
+class Courier:
+    """Attributes:
+    failures: the messages about files that this rank could not write, until the script has them.
+    """
+
+    def __init__(self, sites: Sites, keep: int, failures: list[str]) -> None:
+        self.sites, self._keep, self.failures = sites, keep, failures
+        self._busy: list[Key] = []  # These are being written or copied, or are about to be.
+        self._writes: list[futures.Future[None]] = []
+        self._rounds: list[futures.Future[None]] = []
+
+    def save(self, run: Run, key: Key, parts: dict[int, Part]) -> None:
+        """Writes this rank's `parts`, and then empties that dict."""
+        self._busy.append(key)
+        self._writes = [in_background(partial(self._write, key, parts))]
+        self._queue(partial(self._round, run, self._writes))
+
+    def spread(self) -> None:
+        """Completes the newest checkpoint at all sites, and deletes nothing."""
+        self._queue(partial(self._round, None, []))
+
+    def wait_for_writes(self) -> None:
+        for write in self._writes:
+            write.result()
+
+    def wait(self) -> None:
+        """Waits for the copies too. Raises PeerError if a rank was lost before they ended."""
+        self.wait_for_writes()
+        for last in self._rounds:
+            last.result()
+
+    def close(self) -> None:
+        self.sites.channel.close("the ranks have changed")
+        with suppress(PeerError, CheckpointError):
+            self.wait()
+
+    def _queue(self, work: Callable[[], None]) -> None:
+        def run(before: list[futures.Future[None]]) -> None:
+            try:
+                while before:
+                    before.pop().result()
+                work()
+            except Exception as error:
+                self.sites.channel.close(str(error))
+                raise
+
+        self._rounds = [in_background(partial(run, [*self._rounds]))]
+
+    def _write(self, key: Key, parts: dict[int, Part]) -> None:
+        try:
+            for part in sorted(parts):  # The rank's own file is first, as no other has it.
+                self.sites.folder.write(key, part, parts.pop(part), self.sites.writer)
+        except CheckpointError as error:
+            self._note_failure(error)
+        finally:
+            parts.clear()
+
+    def _note_failure(self, error: CheckpointError) -> None:
+        log.error("scape, rank %d: %s", self.sites.channel.rank, error)
+        self.failures.append(str(error))
+
+    def _round(self, run: Run | None, writes: list[futures.Future[None]]) -> None:
+        held = self._tidy_during(writes, run)
+        if run is not None:
+            self._busy.pop(0)
+        if not (order := _core.checkpoints_to_try(held)):
+            return
+        whole = dict.fromkeys(held, range(order[0][3]))
+        copies = self.sites.start_copies(order[0], held, whole, self._note_failure)
+        if copies is not None:
+            self._tidy_during(copies, run, order[:1])
+            for copy in copies:
+                copy.result()
+
+    def _tidy_during(
+        self, work: Collection[futures.Future[Any]], run: Run | None, copied: Collection[Key] = ()
+    ) -> BySite:
+        """Collective. Prunes until all ranks' `work` has ended, and returns the files by then."""
+        sites, folder = self.sites, self.sites.folder
+        for reports in sites.meet(work, lambda: (folder.listing(), [*self._busy])):
+            held = sites.merged([listing for listing, _ in reports])
+            here = held[sites.own]
+            if sites.is_first and any(is_complete(here, key) for key in here):
+                folder.remove([folder.path / FIRST_SAVE])
+            if sites.is_first and run is not None:
+                busy = [*{*copied, *(key for _, keys in reports for key in keys)}]
+                how = run.number, run.id, self._keep - 1, run.seen, run.parent, busy
+                for key in _core.checkpoints_to_delete(held, sites.own, *how):
+                    folder.remove(folder.file(key, part) for part in here[key])
+        return held

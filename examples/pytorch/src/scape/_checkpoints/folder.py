@@ -1,0 +1,175 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Names, lists, writes and verifies the files of a folder. docs/formats.md has their format."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import zipfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
+
+import torch
+
+FORMAT = 1
+MOST_PARTS = 1 << 20
+SUPERSEDED = "superseded"
+# This empty file exists until the folder has held a complete checkpoint. It tells an interrupted
+# first save, after which training starts anew, from a checkpoint that has lost files.
+FIRST_SAVE = "first-save-in-progress"
+_NAME = re.compile(r"run-(\d{1,15})-(\d{1,10})\.step-(\d{1,18})\.part-(\d{1,7})-of-(\d{1,7})\.pt")
+_TEMPORARY = ".scape-"
+
+# This is (run, step, id, parts), as C++'s checkpoint_set, whose `ranks` counts the files.
+Key = tuple[int, int, int, int]
+Listing = dict[Key, set[int]]
+
+
+class CheckpointError(RuntimeError):
+    """A checkpoint cannot be saved or loaded. The message names the file or the cause."""
+
+
+class Part(NamedTuple):
+    """One file's content. The tensors of a file that was read are mapped into memory."""
+
+    header: dict[str, Any]
+    tensors: list[torch.Tensor]
+
+
+def file_name(key: Key, part: int) -> str:
+    run, step, run_id, parts = key
+    return f"run-{run}-{run_id}.step-{step}.part-{part}-of-{parts}.pt"
+
+
+def is_complete(listing: Listing, key: Key) -> bool:
+    return len(listing.get(key, ())) == key[3]
+
+
+def first_missing(listings: Iterable[Listing], key: Key) -> str:
+    """Returns the name of the first file of a checkpoint that no listing has."""
+    held = {part for listing in listings for part in listing.get(key, ())}
+    return file_name(key, next(part for part in range(key[3]) if part not in held))
+
+
+def _read(path: Path) -> Part:
+    header, tensors = torch.load(path, "cpu", weights_only=True, mmap=True)
+    return Part(json.loads(header), tensors)
+
+
+def _fault_of(path: Path, key: Key, part: int) -> str | None:
+    try:
+        with zipfile.ZipFile(path) as archive:
+            if archive.testzip() is not None:
+                return "a checksum does not match"
+        if _read(path).header["name"] != file_name(key, part):
+            return "its header has another name"
+    except Exception as error:  # Corrupt bytes can raise any error in zipfile and in torch.
+        return str(error).partition("\n")[0] or type(error).__name__
+    return None
+
+
+class Folder:
+    """The checkpoint folder as this rank sees it. Several ranks may share it."""
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self.path = Path(path).expanduser().absolute()
+
+    def file(self, key: Key, part: int) -> Path:
+        return self.path / file_name(key, part)
+
+    def names(self) -> list[str]:
+        try:
+            return os.listdir(self.path)
+        except FileNotFoundError:
+            return []
+        except OSError as error:
+            raise CheckpointError(f"cannot read the folder {self.path}: {error}") from error
+
+    def listing(self) -> Listing:
+        found: Listing = {}
+        for match in filter(None, map(_NAME.fullmatch, self.names())):
+            run, run_id, step, part, parts = map(int, match.groups())
+            key = run, step, run_id, parts
+            is_valid = run > 0 and run_id < 1 << 32 and part < parts <= MOST_PARTS
+            if is_valid and match[0] == file_name(key, part):
+                found.setdefault(key, set()).add(part)
+        return found
+
+    def fault_of(self, key: Key, part: int) -> str | None:
+        """Reads a whole file. Returns a message that names it if it is corrupt."""
+        fault = _fault_of(path := self.file(key, part), key, part)
+        return fault and f"{path} is corrupt or cannot be read ({fault})"
+
+    def read(self, key: Key, part: int) -> Part:
+        """Opens a file that fault_of() has accepted."""
+        content = _read(path := self.file(key, part))
+        if (number := content.header["format"]) != FORMAT:
+            raise CheckpointError(f"{path} has format {number}, which needs a later scape")
+        return content
+
+    def write(self, key: Key, part: int, content: Part, writer: str) -> None:
+        header = json.dumps({"format": FORMAT, "name": file_name(key, part), **content.header})
+        self._put(key, part, lambda file: torch.save((header, content.tensors), file), writer)
+
+    def write_copy(self, key: Key, part: int, chunks: Iterable[memoryview], writer: str) -> None:
+        """Keeps the file only if it is intact."""
+
+        def copy(file: BinaryIO) -> None:
+            file.writelines(chunks)
+            file.flush()
+            if fault := _fault_of(Path(file.name), key, part):
+                raise ValueError(f"the copy from another site is corrupt: {fault}")
+
+        self._put(key, part, copy, writer)
+
+    def _put(self, key: Key, part: int, fill: Callable[[BinaryIO], None], writer: str) -> None:
+        """Makes a file appear whole and durably, or raises CheckpointError."""
+        path = self.file(key, part)
+        draft = self.temporary(f"{writer}-{path.name}")
+        try:
+            self.path.mkdir(parents=True, exist_ok=True)
+            with draft.open("wb") as file:
+                fill(file)
+                file.flush()
+                os.fsync(file.fileno())
+            draft.replace(path)
+            folder = os.open(self.path, os.O_RDONLY)
+            try:
+                os.fsync(folder)
+            finally:
+                os.close(folder)
+        except (OSError, RuntimeError, ValueError) as error:
+            with suppress(OSError):
+                draft.unlink()
+            # torch hides a failed write behind an error of its own.
+            cause = error.__context__ if isinstance(error.__context__, OSError) else error
+            raise CheckpointError(f"cannot write {path}: {cause}") from error
+
+    def temporary(self, name: str) -> Path:
+        return self.path / f"{_TEMPORARY}{name}"
+
+    def touch(self, path: Path) -> None:
+        """Makes an empty file if it can. On a full disk, the next write reports the cause."""
+        with suppress(OSError):
+            self.path.mkdir(parents=True, exist_ok=True)
+            path.touch()
+
+    def remove(self, paths: Iterable[Path]) -> None:
+        for path in paths:
+            with suppress(OSError):  # The next save tries again.
+                path.unlink()
+
+    def remove_drafts(self, but_of: str) -> None:
+        """Deletes the temporary files of writers whose names do not begin with `but_of`."""
+        names = (name for name in self.names() if name.startswith(_TEMPORARY))
+        self.remove(self.path / n for n in names if not n.startswith(_TEMPORARY + but_of))
+
+    def set_aside(self, files: Mapping[Key, Sequence[int] | set[int]]) -> None:
+        for key, parts in files.items():
+            for part in parts:
+                with suppress(OSError):  # A file that stays is passed over again.
+                    (self.path / SUPERSEDED).mkdir(exist_ok=True)
+                    self.file(key, part).replace(self.path / SUPERSEDED / file_name(key, part))

@@ -1,0 +1,75 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Resumes from the files that the guide's script of 0.8.0 wrote: a folder of
+torch.distributed.checkpoint for each step, or one file "checkpoint.pt" for each site."""
+
+from __future__ import annotations
+
+import io
+import pickle
+import warnings
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+
+from .._torch import internals
+from .folder import Folder
+from .state import State
+
+_ONE_FILE = "checkpoint.pt"
+
+
+class _MetadataUnpickler(pickle.Unpickler):
+    """Accepts only what DCP's metadata consist of."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module == "torch" and isinstance(vars(torch).get(name), torch.dtype):
+            return vars(torch)[name]
+        if name in internals.DCP_METADATA_NAMES.get(module, ()):
+            return super().find_class(module, name)
+        raise pickle.UnpicklingError(f"{module}.{name} is no part of a checkpoint's metadata")
+
+
+class _Reader(dcp.FileSystemReader):  # type: ignore[misc]
+    def read_metadata(self, *_: Any, **__: Any) -> Any:
+        return _MetadataUnpickler(io.BytesIO(Path(self.path, ".metadata").read_bytes())).load()
+
+
+class _Planner(dcp.DefaultLoadPlanner):  # type: ignore[misc]
+    def load_bytes(self, item: Any, value: io.BytesIO) -> None:
+        """Lets the inherited method see only bytes that torch accepts with weights_only."""
+        torch.load(value, weights_only=True)
+        value.seek(0)
+        super().load_bytes(item, value)
+
+
+def newest_of_guide(folder: Folder, last: int | None) -> tuple[int, str] | None:
+    """Returns the step and the name of the newest such checkpoint up to step `last`."""
+    names = folder.names()
+    numbered = (name for name in names if name.isascii() and name.isdigit())
+    found = [(int(name), name) for name in numbered if (folder.path / name / ".metadata").exists()]
+    if _ONE_FILE in names:
+        found.append((_read_file(folder)["step"], _ONE_FILE))
+    return max((each for each in found if last is None or each[0] <= last), default=None)
+
+
+def values_of_guide(folder: Folder, name: str, state: State) -> dict[str, Any]:
+    """Returns what the entries of `state` load. It does not communicate, and changes the tensors of
+    the modules already."""
+    if name == _ONE_FILE:
+        return _read_file(folder)
+    values = {entry: state.value_of(entry) for entry in state.entries}
+    reader = _Reader(folder.path / name)
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "torch.distributed is disabled")
+            dcp.load(values, storage_reader=reader, planner=_Planner(), no_dist=True)
+    except dcp.CheckpointException as error:
+        cause, _ = error.failures[0]
+        raise ValueError(f"cannot read {folder.path / name}: {cause}") from cause
+    return values
+
+
+def _read_file(folder: Folder) -> dict[str, Any]:
+    return dict(torch.load(folder.path / _ONE_FILE, "cpu", weights_only=True, mmap=True))

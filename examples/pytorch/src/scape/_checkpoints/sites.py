@@ -1,0 +1,122 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Finds the ranks that share a folder, and copies files between the folders."""
+
+from __future__ import annotations
+
+import io
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent import futures
+from functools import partial
+from typing import Any, BinaryIO
+
+from .._comm.side_channel import BACKGROUND, SideChannel, in_background
+from .._comm.yielding_stream import Receiver, send_files
+from .folder import CheckpointError, Folder, Key, Listing
+
+LONGEST_PAUSE_SECONDS = 5  # Ranks that wait for long work meet this often.
+
+BySite = dict[int, Listing]
+
+
+class Sites:
+    """The ranks that see the same folder form a site, which has the number of its first rank. The
+    constructor is collective.
+
+    Attributes:
+        own: this rank's site.
+        ranks: each site's ranks.
+        writer: the name of this rank in temporary files.
+    """
+
+    def __init__(self, channel: SideChannel, folder: Folder) -> None:
+        self.channel, self.folder = channel, folder
+        markers = [folder.temporary(f"{channel.name}-{rank}") for rank in range(channel.size)]
+        folder.touch(markers[channel.rank])
+        try:
+            channel.gather(None)
+            self.own = next(r for r, m in enumerate(markers) if r == channel.rank or m.exists())
+            self.of_rank = channel.gather(self.own)
+        finally:
+            folder.remove([markers[channel.rank]])
+        self.ranks: dict[int, list[int]] = defaultdict(list)
+        for rank, site in enumerate(self.of_rank):
+            self.ranks[site].append(rank)
+        self.writer = f"{channel.name}-{channel.rank}"
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this rank deletes and moves the files of its site."""
+        return self.ranks[self.own][0] == self.channel.rank
+
+    def keeper(self, site: int, part: int) -> int:
+        """Returns the rank of `site` that verifies, sends or receives a file."""
+        return self.ranks[site][part % len(self.ranks[site])]
+
+    def merged(self, listings: Sequence[Listing]) -> BySite:
+        """Combines the listings of all ranks, each of which is sure to show its own files."""
+        sites: BySite = {site: {} for site in self.ranks}
+        for site, listing in zip(self.of_rank, listings):
+            for key, parts in listing.items():
+                sites[site].setdefault(key, set()).update(parts)
+        return sites
+
+    def meet(
+        self, work: Collection[futures.Future[Any]], report: Callable[[], Any]
+    ) -> Iterator[list[Any]]:
+        """Collective. Yields all ranks' reports every few seconds, and last when the `work` of all
+        has ended. So work of any length causes no timeout, and a lost rank is noticed."""
+        pause = min(self.channel.timeout.total_seconds() / 4, LONGEST_PAUSE_SECONDS)
+        is_over = False
+        while not is_over:
+            is_done = not futures.wait(work, pause).not_done
+            every = self.channel.gather((is_done, report()), BACKGROUND)
+            is_over = all(done for done, _ in every)
+            yield [each for _, each in every]
+
+    def start_copies(
+        self,
+        key: Key,
+        held: BySite,
+        wanted: Mapping[int, Collection[int]],
+        on_failure: Callable[[CheckpointError], None],
+    ) -> list[futures.Future[None]] | None:
+        """Starts this rank's share of giving each site the `wanted` parts of a checkpoint, each of
+        which some site must hold. Returns None if no site lacks any. All ranks must pass the same
+        arguments. `on_failure` hears of the files that this rank cannot write."""
+        routes: dict[tuple[int, int], list[int]] = defaultdict(list)
+        for site in sorted(wanted):
+            for part in sorted(set(wanted[site]) - held[site].get(key, set())):
+                sources = [other for other in sorted(held) if part in held[other].get(key, ())]
+                source = sources[site % len(sources)]
+                routes[self.keeper(source, part), self.keeper(site, part)].append(part)
+        own, jobs = self.channel.rank, []
+        for (sender, receiver), parts in routes.items():
+            if own == sender:
+                jobs.append(partial(send_files, self.channel, receiver, self._opened(key, parts)))
+            elif own == receiver:
+                jobs.append(partial(self._receive, sender, key, parts, on_failure))
+        return [in_background(partial(self.channel.run, job)) for job in jobs] if routes else None
+
+    def _opened(self, key: Key, parts: list[int]) -> Iterator[BinaryIO]:
+        for part in parts:
+            try:
+                file: BinaryIO = self.folder.file(key, part).open("rb", buffering=0)
+            except OSError:  # The receiver reports the file.
+                file = io.BytesIO()
+            with file:
+                yield file
+
+    def _receive(
+        self, peer: int, key: Key, parts: list[int], on_failure: Callable[[CheckpointError], None]
+    ) -> None:
+        receiver = Receiver(self.channel, peer)
+        for part in parts:
+            chunks = receiver.next_file()
+            try:
+                self.folder.write_copy(key, part, chunks, self.writer)
+            except CheckpointError as error:
+                for _ in chunks:  # If it was the stream that failed, the channel is closed.
+                    continue
+                on_failure(error)
+        receiver.finish()

@@ -1,0 +1,72 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps a script from saving one rank's part of the state as if it were the whole.
+
+DDP scripts save on rank 0 alone, while the other ranks are anywhere. So the ranks cannot use a
+collective to learn whether all of them save, and meet in the group's store instead.
+"""
+
+from __future__ import annotations
+
+import copy
+import time
+from collections import OrderedDict
+from contextlib import suppress
+from typing import Any
+
+import torch.distributed as dist
+
+from .._comm.communicator import Communicator
+from .._comm.lifeline import link_of
+from .._torch import c10d
+
+# Rank 0 waits this long for the others, and they wait for the group's timeout, because rank 0 often
+# has more to write.
+PATIENCE_SECONDS = 30.0
+_POLL_SECONDS = 0.01
+
+
+class Meeting:
+    """A place where the `replicas` meet once for the `occasion`, which must be equal on all."""
+
+    def __init__(self, replicas: Communicator, occasion: object) -> None:
+        group, link = replicas.group or dist.group.WORLD, link_of(replicas.group)
+        self._store = c10d.store_of(group) if link is None else link.store
+        self._key, self._rank, self._size = f"scape {occasion}", replicas.rank, replicas.size
+        self._timeout = c10d.group_timeout(group, replicas.carrier).total_seconds()
+
+    def expect_all(self, what: str) -> None:
+        """Raises RuntimeError if the other replicas do not call it too, in time."""
+        seconds = min(PATIENCE_SECONDS, self._timeout) if self._rank == 0 else self._timeout
+        deadline, count = time.monotonic() + seconds, self._size
+        with suppress(dist.DistError):  # The store's host may have exited after it saw all ranks.
+            is_first_time = self._store.add(f"{self._key} {self._rank}", 1) == 1
+            while (seen := self._store.add(self._key, int(is_first_time))) < self._size:
+                if time.monotonic() > deadline:
+                    count = seen
+                    break
+                is_first_time = False
+                time.sleep(_POLL_SECONDS)
+        if count < self._size:
+            raise RuntimeError(
+                f"scape: only {count} of {self._size} ranks {what} within {seconds:.0f} s. Each has "
+                "only a part of the optimizer's state, from which no run could resume. Use "
+                "scape.Checkpoints, or first call consolidate_state_dict() on every rank"
+            )
+
+
+class Part(dict[str, Any]):
+    """One rank's part of the state. It can be pickled only if the other ranks pickle theirs."""
+
+    def __init__(self, entries: dict[str, Any], meeting: Meeting) -> None:
+        super().__init__(entries)
+        self._meeting = meeting
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        self._meeting.expect_all("have saved their state_dict()")
+        return OrderedDict, (), None, None, iter(self.items())
+
+    def __copy__(self) -> Part:
+        return Part(self, self._meeting)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Part:
+        return Part(copy.deepcopy({**self}, memo), self._meeting)

@@ -1,0 +1,202 @@
+# SPDX-License-Identifier: Apache-2.0
+"""scape.Checkpoints keeps the last sound checkpoint, whatever happens to files and weights."""
+
+import os
+import pickle
+import random
+import resource
+import shutil
+import signal
+from functools import partial
+
+import pytest
+import scape
+import torch
+import torch.distributed as dist
+from checkpointed import Job, are_equal, files_of, save_at, steps_in
+from scape._checkpoints.folder import Folder, Part
+from small_model import Model
+
+pytestmark = pytest.mark.gloo_only("the files do not depend on the device")
+
+
+def load(root, sites="ab", step=None, **options):
+    job = Job(root, sites, **options)
+    reached = job.checkpoints.load(step)
+    job.checkpoints.wait()
+    return reached, job.final_weights(), " ".join(job.messages)
+
+
+def flip_a_bit(file):
+    data = bytearray(file.read_bytes())
+    data[len(data) // 2] ^= 4
+    file.write_bytes(data)
+
+
+def truncate(file):
+    os.truncate(file, file.stat().st_size // 2)
+
+
+def test_a_corrupt_file_is_named_and_replaced_from_the_other_site(ranks, tmp_path):
+    expected = ranks(2, save_at, tmp_path, [3, 4])[0]
+    for harm, parts in (flip_a_bit, "[02]"), (truncate, "[01]"):
+        harmed = files_of(tmp_path / "a", 4, parts)
+        for file in harmed:
+            harm(file)
+        for step, weights, messages in ranks(2, load, tmp_path):
+            assert step == 4 and are_equal(weights, expected)
+            assert all(f"{file} is corrupt" in messages for file in harmed)
+        assert all(f.read_bytes() == (tmp_path / "b" / f.name).read_bytes() for f in harmed)
+
+
+def test_no_flipped_bit_changes_what_is_read(tmp_path):
+    folder, key, tensor = Folder(tmp_path), (1, 2, 3, 1), torch.arange(100.0)
+    folder.write(key, 0, Part({"own": 1}, [tensor]), "writer")
+    intact, choices = folder.file(key, 0).read_bytes(), random.Random(0)
+    for at in choices.sample(range(len(intact)), 400):
+        data = bytearray(intact)
+        data[at] ^= 1 << choices.randrange(8)
+        folder.file(key, 0).write_bytes(data)
+        if folder.fault_of(key, 0) is None:
+            header, (values,) = folder.read(key, 0)
+            assert header["own"] == 1 and torch.equal(values, tensor)
+
+
+def test_a_fallback_is_logged_and_keeps_the_newer_files(ranks, tmp_path):
+    expected = ranks(2, save_at, tmp_path, [3])[0]
+    ranks(2, save_at, tmp_path, [4])
+    for site in "ab":
+        flip_a_bit(*files_of(tmp_path / site, 4, 1))
+    for step, weights, messages in ranks(2, load, tmp_path):
+        assert step == 3 and are_equal(weights, expected)
+        assert "resumes from step 3" in messages and "step-4.part-1-of-3.pt is corrupt" in messages
+    assert len(files_of(tmp_path / "a" / "superseded", 4)) == 3
+
+
+def test_a_kill_between_the_sites_writes_resumes_from_the_step_before(ranks, tmp_path):
+    ranks(2, save_at, tmp_path, [3, 4])
+    for file in files_of(tmp_path / "a", 4, 0) + files_of(tmp_path / "b", 4, 0):
+        file.unlink()
+    for step, _, messages in ranks(2, load, tmp_path):
+        assert step == 3 and "step-4.part-0-of-3.pt is at no site" in messages
+    ranks(2, save_at, tmp_path, [5])
+    assert steps_in(tmp_path / "a") == steps_in(tmp_path / "b") == [3, 5]
+
+
+def test_without_a_usable_checkpoint_only_a_first_save_starts_anew(ranks, tmp_path):
+    ranks(2, save_at, tmp_path, [3], "aa")
+    (file,) = files_of(tmp_path / "a", 3, 1)
+    for harm, text in (truncate, "is corrupt"), (os.unlink, "is at no site"):
+        harm(file)
+        for _ in range(2):
+            failures = ranks(2, load, tmp_path, "aa", may_fail=True)
+            assert all(f"{file.name} {text}" in failure for failure in failures)
+    (tmp_path / "a" / "first-save-in-progress").touch()
+    (tmp_path / "a" / f"run-1-1.step-9.part-0-of-{2**31 - 1}.pt").touch()
+    assert [step for step, *_ in ranks(2, load, tmp_path, "aa")] == [0, 0]
+
+
+def save_onto_a_full_disk(root):
+    job = Job(root)
+    job.train(job.checkpoints.load(), 2, saves=[2]).checkpoints.wait()
+    if dist.get_rank() == 1:
+        signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 16, resource.RLIM_INFINITY))
+    job.train(2, 3, saves=[3])
+    for step in range(3, 9):
+        with pytest.raises(
+            scape.CheckpointError, match=r"rank 1: cannot write .*/b/run-.*too large"
+        ):
+            job.train(step, step + 1, saves=[step + 1])
+    with pytest.raises(scape.CheckpointError, match=r"step-9\.part-1"):
+        job.checkpoints.wait()
+    assert steps_in(job.folder) == ([2] if dist.get_rank() else [2, 9])
+    resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY,) * 2)
+    job.checkpoints.save(9)
+    job.checkpoints.wait()
+
+
+def test_a_full_disk_is_named_and_fills_no_other(ranks, tmp_path):
+    ranks(2, save_onto_a_full_disk, tmp_path)
+    assert ranks(1, load, tmp_path, "b")[0][0] == 9
+    assert len([*(tmp_path / "b").iterdir()]) == 6
+
+
+def save_unsound_weights(root):
+    job = Job(root, keep=1)
+    job.train(job.checkpoints.load(), 3, saves=[3])
+    weight = job.model.hidden.weight.detach()
+    cases = {"have NaNs": float("nan"), "infinite": float("inf"), "are not rank 0's": 7.0}
+    for text, value in cases.items():
+        weight[0, 0] = value if dist.get_rank() else 0
+        with pytest.raises(scape.CheckpointError, match=f"rank 1: step 4 is not saved.*{text}"):
+            job.checkpoints.save(4)
+    job.checkpoints.wait()
+
+
+def test_unsound_weights_are_not_saved(ranks, tmp_path):
+    ranks(2, save_unsound_weights, tmp_path)
+    assert steps_in(tmp_path / "a") == steps_in(tmp_path / "b") == [3]
+
+
+def save_without_loading(root):
+    with pytest.raises(scape.CheckpointError, match=r"step 4, .* call load\(\) first"):
+        Job(root).train(0, 1, saves=[1])
+    other = Job(root, make=partial(Model, 32))
+    before = other.final_weights()
+    with pytest.raises(scape.CheckpointError, match="'tokens.weight' of 'model' was saved with"):
+        other.checkpoints.load()
+    assert are_equal(before, other.final_weights())
+
+
+def test_another_training_leaves_the_folder_alone(ranks, tmp_path):
+    ranks(2, save_at, tmp_path, [4])
+    before = sorted(tmp_path.glob("[ab]/*"))
+    ranks(2, save_without_loading, tmp_path)
+    assert sorted(tmp_path.glob("[ab]/*")) == before
+
+
+def test_newer_and_diverged_checkpoints_are_set_aside(ranks, tmp_path):
+    ranks(2, save_at, tmp_path, [3])
+    ranks(1, save_at, tmp_path, [4], "b")
+    ranks(1, save_at, tmp_path, [5, 6], "a")
+    (step, _, _), (_, _, messages) = ranks(2, load, tmp_path)
+    assert step == 6 and "superseded" in messages and 4 in steps_in(tmp_path / "b" / "superseded")
+    assert [step for step, *_ in ranks(2, load, tmp_path, "ab", 5)] == [5, 5]
+    assert steps_in(tmp_path / "a" / "superseded") == [6]
+    assert [step for step, *_ in ranks(2, load, tmp_path)] == [5, 5]
+
+
+def lose_a_rank(root):
+    job = Job(root)
+    job.train(job.checkpoints.load(), 2, saves=[2])
+    if dist.get_rank() == 1:
+        os._exit(0)
+    job.checkpoints.wait()
+
+
+def test_a_lost_rank_ends_the_wait(ranks, tmp_path):
+    assert ranks(2, lose_a_rank, tmp_path, may_fail=True)[0].startswith("PeerError")
+
+
+class MakesAFolder:
+    def __init__(self, path):
+        self.path = path
+
+    def __reduce__(self):
+        return os.mkdir, (str(self.path),)
+
+
+def test_no_file_is_unpickled_freely(ranks, tmp_path):
+    folder, foreign = tmp_path / "a", MakesAFolder(tmp_path / "made")
+    writers = {
+        "run-1-1.step-1.part-0-of-1.pt": torch.save,
+        "checkpoint.pt": torch.save,
+        "1/.metadata": lambda value, path: path.write_bytes(pickle.dumps(value)),
+    }
+    for name, write in writers.items():
+        (folder / name).parent.mkdir(parents=True)
+        write(foreign, folder / name)
+        assert ranks(1, load, tmp_path, may_fail=True)[0].startswith("CheckpointError")
+        shutil.rmtree(folder)
+    assert not foreign.path.exists()

@@ -1,0 +1,72 @@
+# SPDX-License-Identifier: Apache-2.0
+"""`python -m scape.export` gives the weights that deliver() would, bitwise."""
+
+import multiprocessing
+
+import machine
+import pytest
+import torch
+from checkpointed import are_equal, files_of, save_at
+from safetensors.torch import load_file
+from scape import export
+from small_model import Model
+from torch import nn
+
+
+class Conv1D(nn.Linear):
+    """Damping takes a layer of this name for a transposed one."""
+
+
+def mixed():
+    """Has two dtypes, a transposed layer, and a matrix with other strides."""
+    model = Model()
+    model.hidden = Conv1D(64, 256).to(machine.device())
+    model.frozen.weight = nn.Parameter(model.frozen.weight.T.contiguous().T)
+    model.tokens.bfloat16().register_forward_hook(lambda _, __, x: x.float())
+    model.norm.register_forward_hook(lambda _, __, x: x.bfloat16())
+    return model
+
+
+def exported(folder, *arguments):
+    """Runs the command in a process without a process group. Returns None if it fails."""
+    output = folder / "model.safetensors"
+    context = multiprocessing.get_context("fork")
+    process = context.Process(target=export.main, args=[[str(folder), str(output), *arguments]])
+    process.start()
+    process.join()
+    return load_file(output) if process.exitcode == 0 else None
+
+
+@pytest.mark.parametrize(
+    ("sites", "options"),
+    [
+        ("ab", {}),
+        ("abb", {"make": mixed, "overlap_backward": True, "buckets": 2}),
+        ("aabb", {"ranks_per_node": 2}),
+        pytest.param("aaabbb", {"ranks_per_node": 3, "buckets": 3}, marks=pytest.mark.slow),
+        pytest.param("aabb", {"sharded": True}, marks=machine.fsdp2_averages),
+        pytest.param("ab", {"delay": 0}, marks=pytest.mark.slow),
+        pytest.param("ab", {"damping": 0, "delay": 1, "wire": "float32"}, marks=pytest.mark.slow),
+        pytest.param(
+            "ab", {"recipe": "slow_links", "save_mean_residual": True}, marks=pytest.mark.slow
+        ),
+    ],
+    ids=["recipe", "mixed", "nodes", "buckets", "fsdp2", "undelayed", "lossless", "mean"],
+)
+def test_it_writes_the_delivered_weights(ranks, tmp_path, sites, options):
+    expected = ranks(len(sites), save_at, tmp_path, [6], sites, options)[0]
+    assert are_equal(exported(tmp_path / "b"), expected)
+
+
+@pytest.mark.gloo_only("the files do not depend on the device")
+def test_it_says_what_it_passes_over(ranks, tmp_path, capfd):
+    earlier = ranks(2, save_at, tmp_path, [3])[0]
+    ranks(2, save_at, tmp_path, [4])
+    assert are_equal(exported(tmp_path / "a", "--step", "3"), earlier)
+    assert exported(tmp_path / "a", "--name", "teacher") is None
+    assert "no module 'teacher', only ['model']" in capfd.readouterr().err
+    (file,) = files_of(tmp_path / "a", 4, 1)
+    torch.save(0, file)
+    assert exported(tmp_path / "a", "--step", "4") is None
+    assert f"{file} is corrupt" in capfd.readouterr().err
+    assert are_equal(exported(tmp_path / "a"), earlier)

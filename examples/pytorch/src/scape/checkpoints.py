@@ -23,11 +23,12 @@ from ._checkpoints.folder import FIRST_SAVE, CheckpointError, Folder, Key, Listi
 from ._checkpoints.recovery import Recovery, expect_none, set_aside, together
 from ._checkpoints.saved import SavedCheckpoint
 from ._checkpoints.sites import Sites
-from ._checkpoints.snapshot import Sizes, Snapshot, infinities_in, shared_files
+from ._checkpoints.snapshot import Sizes, Snapshot, nonfinite_in, shared_files
 from ._checkpoints.state import State
 from ._comm.error_text import without_prefix
 from ._comm.lifeline import PeerError, link_of
 from ._comm.side_channel import SideChannel
+from ._watch.audit import listed
 
 _MOST_STEPS = 10**18 - 1
 _couriers: weakref.WeakSet[Courier] = weakref.WeakSet()
@@ -121,7 +122,8 @@ class Checkpoints:
         # This is the checkpoint that was last saved or loaded, with the id of its training.
         self._last: tuple[Key, int] | None = None
         self._has_loaded = self._is_tidy = False
-        self._infinities = infinities_in(self._state)
+        # A model may begin with infinite weights, such as masking scores.
+        _, self._infinities = nonfinite_in(self._state)
 
     def load(self, step: int | None = None) -> int:
         """Restores the newest complete checkpoint, and returns its step, or 0 if there is none.
@@ -223,13 +225,16 @@ class Checkpoints:
 
     def _intent(self, step: int) -> tuple[Snapshot | None, _Intent, Exception | None]:
         state, last = self._state, self._last
-        parent = last[0] if last and last[1] == self._training_id and last[0][1] <= step else None
+        parent = last[0] if last and last[1] == self._training_id else None
         nonce = secrets.randbits(32)
         own = _Intent(step, None, [*self._failures], parent, self._has_loaded, {}, {}, {}, nonce)
         try:
             # The optimizers come first, since they may communicate.
             values = {name: state.value_of(name) for name in {**state.optimizers, **state.entries}}
-            if infinities_in(state) > self._infinities:
+            with_nans, infinities = nonfinite_in(state)
+            if with_nans:
+                raise CheckpointError(f"the weights of {listed(with_nans)} have NaNs")
+            if infinities > self._infinities:
                 raise CheckpointError("weights have become infinite")
             snapshot, listing = Snapshot(state, values), self._folder.listing()
         except PeerError:
@@ -306,7 +311,7 @@ class Checkpoints:
         restore([*state.optimizers])
         others = [n for n in state.entries if n not in state.modules and n not in state.optimizers]
         together(channel, lambda: restore(others))
-        self._infinities = infinities_in(state)
+        _, self._infinities = nonfinite_in(state)
         for optimizer in state.optimizers.values():
             # An undelayed step needs its gradient at weights that have the pending update.
             if not (optimizer._replica.delays() or optimizer._training.leader):

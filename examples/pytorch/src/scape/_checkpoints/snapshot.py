@@ -23,7 +23,6 @@ from .._model.matrices import Layer
 from .._model.parameters import local
 from .._model.storage import expect_present
 from .._model.tensor_table import elements
-from .._watch.audit import listed
 from .folder import CheckpointError, Part
 from .shards import shard_of, sharded_in
 from .state import State
@@ -63,16 +62,15 @@ def _memory_of(tensor: torch.Tensor) -> tuple[object, ...]:
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
-def infinities_in(state: State) -> int:
-    """Counts the infinite weights. Raises CheckpointError if one is NaN."""
+def nonfinite_in(state: State) -> tuple[list[str], int]:
+    """Returns the names of the trained parameters with NaNs, and the count of infinite weights."""
     trained = [p for name in state.optimizers for p in state.trained(name)]
     weights = [local(p.tensor).detach() for p in trained]
     sums = [each.sum(dtype=torch.float32) for each in weights]
     are_finite = torch.stack(sums).isfinite().tolist() if sums else []
     suspects = [(p, w) for p, w, is_finite in zip(trained, weights, are_finite) if not is_finite]
-    if names := [p.name for p, weight in suspects if weight.isnan().any()]:
-        raise CheckpointError(f"the weights of {listed(names)} have NaNs")
-    return sum(int(weight.isinf().sum()) for _, weight in suspects)
+    names = [p.name for p, weight in suspects if weight.isnan().any()]
+    return names, sum(int(weight.isinf().sum()) for _, weight in suspects)
 
 
 class Snapshot(plain.Encoder):

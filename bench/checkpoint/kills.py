@@ -19,6 +19,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from ..step.launcher import hosts
@@ -45,8 +46,8 @@ def job(sites: Sequence[Path], steps: int, restarts: int = 0) -> Iterator[None]:
             *(str(Path(__file__).with_name("killed_job.py")), str(site), str(steps)),
         ]
         with site.with_suffix(".out").open("ab") as out:
-            how = {"stdout": out, "stderr": out}
-            agents.append(subprocess.Popen(command, env=environment, start_new_session=True, **how))
+            start = partial(subprocess.Popen, stdout=out, stderr=out, start_new_session=True)
+            agents.append(start(command, env=environment))
     try:
         yield
         if not restarts and any(agent.wait() for agent in agents):
@@ -85,7 +86,7 @@ def verify(root: Path, sites: Sequence[Path], steps: int) -> list[str]:
     fresh = [root / "fresh-a", root / "fresh-b"]
     with job(fresh, steps):
         pass
-    right = dict(map(tuple, events(fresh[0], "step")))
+    right = {words[0]: words[1] for words in events(fresh[0], "step")}
     faults = [" ".join(words) for site in sites for words in events(site, "refused")]
     taken = [words for site in sites for words in events(site, "step")]
     faults += [f"step {step} has other weights" for step, crc in taken if right[step] != crc]

@@ -54,7 +54,7 @@ def measure(args: argparse.Namespace, root: Path, rank: int) -> None:
         before = max(peak_mib(CPU), used_mib(CPU))
         began = time.perf_counter()
         checkpoints.save(number)
-        pause, times, end = time.perf_counter() - began, [], f"end {number}"
+        pause, times, end = time.perf_counter() - began, list[float](), f"end {number}"
         # Rank 0 names a last step that neither rank has reached, so no message is needed.
         while not (store.check([end]) and len(times) >= int(store.get(end))):
             times.append(step())

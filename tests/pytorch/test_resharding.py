@@ -14,7 +14,6 @@ from scape import _core
 from scape._state import rank_files
 from scape._state.stored import Stored
 
-
 RESIDUAL = "residual"
 MEAN = {"save_mean_residual": True}
 WAYS = ("dcp", "rank files")

@@ -30,7 +30,6 @@ from saved_jobs import (
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
-
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 
 

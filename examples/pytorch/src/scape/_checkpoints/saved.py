@@ -79,7 +79,7 @@ class SavedCheckpoint:
     def values(self, state: State, ranks: Sequence[int]) -> dict[str, Any]:
         """Returns what the entries of `state` load, which is the state of the first of `ranks`. The
         others add their shards, and their parts of scape's optimizers."""
-        own, values = ranks[0], {}
+        own, values = ranks[0], dict[str, Any]()
         present = {name: state.value_of(name) for name in state.entries.keys() - state.optimizers}
         by_path = {
             path: t for name, value in present.items() for path, t in sharded_in(value, name)
@@ -112,7 +112,7 @@ class SavedCheckpoint:
 
 
 def _placed_alike(path: str, saved: Shard, tensors: Iterable[torch.Tensor]) -> torch.Tensor:
-    """Finds a DTensor's layout for an object that has yet to make it, as torch.optim its moments."""
+    """Finds a DTensor's layout for an object that makes it lazily, as torch.optim does."""
     for tensor in tensors:
         shape, offsets, values = shard_of(tensor)
         if (shape, offsets, values.shape) == (saved.shape, saved.offsets, saved.values.shape):

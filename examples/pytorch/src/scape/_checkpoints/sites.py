@@ -47,7 +47,7 @@ class Sites:
     @property
     def is_first(self) -> bool:
         """Whether this rank deletes and moves the files of its site."""
-        return self.ranks[self.own][0] == self.channel.rank
+        return bool(self.ranks[self.own][0] == self.channel.rank)
 
     def keeper(self, site: int, part: int) -> int:
         """Returns the rank of `site` that verifies, sends or receives a file."""

@@ -48,8 +48,8 @@ class Meeting:
                 time.sleep(_POLL_SECONDS)
         if count < self._size:
             raise RuntimeError(
-                f"scape: only {count} of {self._size} ranks {what} within {seconds:.0f} s. Each has "
-                "only a part of the optimizer's state, from which no run could resume. Use "
+                f"scape: only {count} of {self._size} ranks {what} within {seconds:.0f} s. Each "
+                "has only a part of the optimizer's state, from which no run could resume. Use "
                 "scape.Checkpoints, or first call consolidate_state_dict() on every rank"
             )
 

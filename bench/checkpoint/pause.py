@@ -24,6 +24,7 @@ from ..step.launcher import hosts, launch
 from ..step.memory import MIB, peak_mib, reset_peak, used_mib
 
 CPU, WARM_UP, TOKENS = torch.device("cpu"), 2, (2, 64)
+IMPORTS = "scape", "transformers.modeling_utils"
 COLUMNS = "pause (s)", "step (s)", "while copying (s)", "ratio", "copy (s)", "added bytes/parameter"
 
 
@@ -41,6 +42,7 @@ def measure(args: argparse.Namespace, root: Path, rank: int) -> None:
     def step() -> float:
         began, tokens = time.perf_counter(), torch.randint(1000, TOKENS)
         model(input_ids=tokens, labels=tokens, use_cache=False).loss.backward()
+        time.sleep(args.sleep)
         optimizer.step()
         optimizer.zero_grad()
         return time.perf_counter() - began
@@ -80,8 +82,11 @@ def main() -> None:
     parser.add_argument("--width", type=int, help="of a model with random weights in its place")
     parser.add_argument("--layers", type=int, default=9, help="of that model")
     parser.add_argument("--link", default="200mbit:60ms", help="as for bench/step/hosts.sh")
+    parser.add_argument(
+        "--sleep", type=float, default=0, help="seconds of further compute per step"
+    )
     parser.add_argument("--saves", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=15, help="that are timed before each save")
+    parser.add_argument("--steps", type=int, default=30, help="that are timed before each save")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         if args.width:
@@ -91,7 +96,7 @@ def main() -> None:
         else:  # The emulated hosts cannot reach the model hub.
             AutoModelForCausalLM.from_pretrained(args.model).save_pretrained(Path(name, "model"))
         with hosts(args.link, 2):
-            launch(args.link, 2, partial(measure, args, Path(name)), ["bench.checkpoint.pause"])
+            launch(args.link, 2, partial(measure, args, Path(name)), IMPORTS)
 
 
 if __name__ == "__main__":

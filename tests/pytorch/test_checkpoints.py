@@ -1,8 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """scape.Checkpoints on healthy disks. test_checkpoint_faults.py has the others."""
 
+import random
 import shutil
 import threading
+from statistics import mean
+from types import SimpleNamespace
 from unittest import mock
 
 import machine
@@ -13,7 +16,9 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from checkpointed import Job, are_equal, files_of, save_at, steps_in
 from scape._checkpoints import sites as sites_module
-from scape._comm.yielding_stream import LEAST_WINDOW, Window
+from scape._checkpoints import throttle as throttle_module
+from scape._checkpoints.throttle import Throttle
+from scape._comm.yielding_stream import LARGEST_WINDOW, LEAST_WINDOW, QUEUE_SECONDS, Window
 
 on_cpus = pytest.mark.gloo_only("the files do not depend on the device")
 
@@ -114,18 +119,40 @@ def test_no_save_waits_for_the_copies(ranks, tmp_path):
 
 
 def test_the_window_fills_an_idle_link_and_leaves_a_busy_one():
-    window, rate, trip = Window(), 25e6, 0.06
+    window, rate, trip = Window(lambda: LARGEST_WINDOW), 25e6, 0.06
 
     def run(round_trips, others):
         for _ in range(round_trips):
             seconds = max(trip, (window.bytes + others) / rate)
-            for _ in range(12):
+            for _ in range(int(window.bytes) // window.chunk):
                 window.note_receipt(window.chunk, seconds)
 
     run(40, others=0)
-    assert rate * trip < window.bytes < 1.3 * rate * trip
-    run(10, others=2 * rate * trip)
+    assert rate * trip < window.bytes < rate * (trip + 1.1 * QUEUE_SECONDS)
+    run(20, others=rate * (trip + 2 * QUEUE_SECONDS))
     assert window.bytes == LEAST_WINDOW
+
+
+@pytest.mark.parametrize(
+    ("hidden", "drift", "least_window"),
+    [(0, 1, 5e4), (2e6, 1, 1e6), (0, 1.5, 5e4), (0, 0.7, 5e4)],
+    ids=["no slack", "slack", "slower since", "quicker since"],
+)
+def test_the_throttle_keeps_the_steps_quick_and_the_copies_going(
+    monkeypatch, hidden, drift, least_window
+):
+    """A step takes a second, and another for each 2 MB of the window that it cannot hide."""
+    throttle, noise, now, windows, slowdowns = Throttle(), random.Random(0), 0.0, [], []
+    monkeypatch.setattr(throttle_module, "time", SimpleNamespace(monotonic=lambda: now))
+    for step in range(420):
+        throttle.is_busy = step >= 20
+        windows.append(min(throttle.limit(), 4e6) * throttle.is_busy)
+        slowdowns.append(1 + max(windows[-1] - hidden, 0) / 2e6)
+        now += slowdowns[-1] * noise.uniform(0.9, 1.1) * (drift if throttle.is_busy else 1)
+        throttle.note_step(step + 1, now)
+    assert mean(slowdowns[200:]) < 1.1 and mean(windows[200:]) > least_window
+    now += 60
+    assert throttle.limit() == LARGEST_WINDOW
 
 
 def resume_with_a_second_optimizer(root):

@@ -8,9 +8,11 @@ import operator
 import os
 import secrets
 import sys
+import time
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -25,10 +27,12 @@ from ._checkpoints.saved import SavedCheckpoint
 from ._checkpoints.sites import Sites
 from ._checkpoints.snapshot import Sizes, Snapshot, nonfinite_in, shared_files
 from ._checkpoints.state import State
+from ._checkpoints.throttle import Throttle
 from ._comm.error_text import without_prefix
 from ._comm.lifeline import PeerError, link_of
 from ._comm.side_channel import SideChannel
 from ._watch.audit import listed
+from .optimizer import SparseOptimizer
 
 _MOST_STEPS = 10**18 - 1
 _couriers: weakref.WeakSet[Courier] = weakref.WeakSet()
@@ -65,6 +69,11 @@ class _Intent(NamedTuple):
     sizes: Sizes
     weights: Mapping[str, tuple[tuple[int, ...], bytes]]
     nonce: int
+
+
+@torch.compiler.disable  # type: ignore[untyped-decorator]
+def _note_step(throttle: Throttle, optimizer: SparseOptimizer, *_: object) -> None:
+    throttle.note_step(optimizer._replica.calls, time.monotonic())
 
 
 def _count(name: str, value: int, least: int) -> int:
@@ -116,6 +125,9 @@ class Checkpoints:
         self._folder, self._state = Folder(folder), State(state)
         self._keep, self._given_group = min(_count("keep", keep, 1), 1 << 30), process_group
         self._failures: list[str] = []
+        self._throttle = Throttle()
+        hook = self._state.leader.register_step_post_hook(partial(_note_step, self._throttle))
+        weakref.finalize(self, hook.remove)
         self._courier: Courier | None = None
         self._group: weakref.ref[dist.ProcessGroup] | None = None
         self._run: Run | None = None
@@ -218,7 +230,9 @@ class Checkpoints:
                 self._courier.close()
             self._courier, self._run, self._is_tidy = None, None, False
             channel = SideChannel(group, self._state.device)
-            self._courier = Courier(Sites(channel, self._folder), self._keep, self._failures)
+            self._courier = Courier(
+                Sites(channel, self._folder, self._throttle), self._keep, self._failures
+            )
             self._group = weakref.ref(group)
             _couriers.add(self._courier)
         return self._courier

@@ -62,9 +62,13 @@ class Courier:
 
     def wait(self) -> None:
         """Waits for the copies too. Raises PeerError if a rank was lost before they ended."""
-        self.wait_for_writes()
-        for last in self._rounds:
-            last.result()
+        self.sites.throttle.is_awaited = True
+        try:
+            self.wait_for_writes()
+            for last in self._rounds:
+                last.result()
+        finally:
+            self.sites.throttle.is_awaited = False
 
     def close(self) -> None:
         self.sites.channel.close("the ranks have changed")
@@ -76,10 +80,13 @@ class Courier:
             try:
                 while before:
                     before.pop().result()
+                self.sites.throttle.is_busy = True
                 work()
             except Exception as error:
                 self.sites.channel.close(str(error))
                 raise
+            finally:
+                self.sites.throttle.is_busy = False
 
         self._rounds = [in_background(partial(run, [*self._rounds]))]
 

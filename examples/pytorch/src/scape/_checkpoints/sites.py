@@ -13,6 +13,7 @@ from typing import Any, BinaryIO
 from .._comm.side_channel import BACKGROUND, SideChannel, in_background
 from .._comm.yielding_stream import Receiver, send_files
 from .folder import CheckpointError, Folder, Key, Listing
+from .throttle import Throttle
 
 LONGEST_PAUSE_SECONDS = 5  # Ranks that wait for long work meet this often.
 
@@ -29,8 +30,8 @@ class Sites:
         writer: the name of this rank in temporary files.
     """
 
-    def __init__(self, channel: SideChannel, folder: Folder) -> None:
-        self.channel, self.folder = channel, folder
+    def __init__(self, channel: SideChannel, folder: Folder, throttle: Throttle) -> None:
+        self.channel, self.folder, self.throttle = channel, folder, throttle
         markers = [folder.temporary(f"{channel.name}-{rank}") for rank in range(channel.size)]
         folder.touch(markers[channel.rank])
         try:
@@ -93,7 +94,8 @@ class Sites:
         own, jobs = self.channel.rank, []
         for (sender, receiver), parts in routes.items():
             if own == sender:
-                jobs.append(partial(send_files, self.channel, receiver, self._opened(key, parts)))
+                files = self._opened(key, parts)
+                jobs.append(partial(send_files, self.channel, receiver, files, self.throttle.limit))
             elif own == receiver:
                 jobs.append(partial(self._receive, sender, key, parts, on_failure))
         return [in_background(partial(self.channel.run, job)) for job in jobs] if routes else None

@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """Sends files to another rank with the bandwidth that other traffic leaves.
 
-The receiver acknowledges each chunk, and the sender limits the unacknowledged bytes to a window.
-As in LEDBAT (RFC 6817), the window shrinks when the round trip grows, which means that a queue is
-forming. So a step's messages never find more than a short queue ahead of them.
+The receiver acknowledges each chunk, and the sender limits the unacknowledged bytes to a window,
+which the caller can narrow at any time. As in LEDBAT (RFC 6817), the window also shrinks when the
+round trip grows, so other messages never find a long queue ahead of them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import math
 import mmap
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import BinaryIO
 
 import torch.distributed as dist
@@ -22,40 +22,43 @@ from .side_channel import CHUNKS, RECEIPTS, SideChannel
 SLOTS = 16  # The receiver keeps this many receives posted, so that a chunk takes one trip.
 LONGEST_CHUNK = 1 << 21
 LEAST_WINDOW = 1 << 14  # This much travels per round trip however busy the link is.
-LEAST_TARGET_SECONDS = 0.01
+LARGEST_WINDOW = SLOTS * LONGEST_CHUNK
+QUEUE_SECONDS = 0.1  # The window aims at a queue this long. A shorter one drowns in a busy host.
 # A message begins with its chunk's length. 0 ends a file, and _END the stream.
 _HEAD, _END = 8, (1 << 64) - 1
 
 
 class Window:
-    """How many bytes may be unacknowledged. It aims at a queue of a quarter of the round trip."""
+    """How many bytes may be unacknowledged."""
 
-    def __init__(self) -> None:
-        self.bytes: float = 4 * LEAST_WINDOW
-        self._shortest = math.inf
+    def __init__(self, limit: Callable[[], float]) -> None:
+        self.bytes: float = LEAST_WINDOW
+        self._limit, self._shortest = limit, math.inf
         self._recent: deque[float] = deque(maxlen=4)  # Their minimum hides a late thread.
 
     @property
     def chunk(self) -> int:
-        return int(self.bytes) // (SLOTS - 4)
+        return min(max(int(self.bytes) // 4, LEAST_WINDOW), LONGEST_CHUNK)
 
     def note_receipt(self, length: int, seconds: float) -> None:
-        """Grows by at most a fifth per round trip, and shrinks by at most half."""
+        """Grows or shrinks by at most half per round trip."""
         self._shortest = min(self._shortest, seconds)
         self._recent.append(seconds)
-        target = max(self._shortest / 4, LEAST_TARGET_SECONDS)
-        room = 1 - (min(self._recent) - self._shortest) / target
-        grown = self.bytes + length * max(room / 5, -0.5)
-        self.bytes = min(max(grown, LEAST_WINDOW), (SLOTS - 4) * LONGEST_CHUNK)
+        room = 1 - (min(self._recent) - self._shortest) / max(self._shortest, QUEUE_SECONDS)
+        grown = self.bytes + length * max(room, -1) / 2
+        self.bytes = max(min(grown, self._limit()), LEAST_WINDOW)
 
 
 def _head(length: int) -> bytes:
     return length.to_bytes(_HEAD, "little")
 
 
-def send_files(channel: SideChannel, peer: int, files: Iterable[BinaryIO]) -> None:
-    """Sends what `peer` reads with one Receiver. A file that cannot be read arrives cut short."""
-    window, unacknowledged = Window(), 0
+def send_files(
+    channel: SideChannel, peer: int, files: Iterable[BinaryIO], limit: Callable[[], float]
+) -> None:
+    """Sends what `peer` reads with one Receiver. A file that cannot be read arrives cut short.
+    `limit` returns the largest window for the moment, at most LARGEST_WINDOW."""
+    window, unacknowledged = Window(limit), 0
     pending: deque[tuple[dist.Work, dist.Work, int, float]] = deque()
 
     def await_receipt() -> int:

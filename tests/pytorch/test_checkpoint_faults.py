@@ -167,6 +167,13 @@ def test_newer_and_diverged_checkpoints_are_set_aside(ranks, tmp_path):
     assert [step for step, *_ in ranks(2, load, tmp_path)] == [5, 5]
 
 
+def test_a_site_that_has_only_waited_sets_nothing_aside(ranks, tmp_path):
+    ranks(2, save_at, tmp_path, [2])
+    ranks(1, save_at, tmp_path, [3, 4, 5], "a")
+    ranks(2, save_at, tmp_path, [6])
+    assert steps_in(tmp_path / "b") == [5, 6] and not (tmp_path / "b" / "superseded").exists()
+
+
 def lose_a_rank(root):
     job = Job(root)
     job.train(job.checkpoints.load(), 2, saves=[2])

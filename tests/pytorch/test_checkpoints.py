@@ -50,7 +50,10 @@ def resume_and_compare(root, sites, options):
 )
 def test_saving_and_resuming_change_no_bit(ranks, tmp_path, sites, options):
     ranks(len(sites), resume_and_compare, tmp_path, sites, options)
-    names = [sorted(file.name for file in (tmp_path / site).iterdir()) for site in sites]
+    names = [
+        sorted(file.name for file in (tmp_path / site).iterdir() if file.is_file())
+        for site in sites
+    ]
     assert all(each == names[0] for each in names) and len(files_of(tmp_path / "a")) == len(
         names[0]
     )

@@ -77,7 +77,7 @@ def test_any_replica_resumes_the_run_from_its_own_folder(fleet, tmp_path, ranks)
     fleet.together(last)
     assert last.events("step")[0].step == last.events("loaded")[0].step >= step
     assert last.events("step")[0].schedule == last.events("step")[0].step + 1
-    assert not (tmp_path / "a" / "superseded").exists()
+    assert not [*tmp_path.glob("*/superseded")]
 
 
 def test_a_checkpoint_of_another_training_does_not_replace_the_run(fleet, tmp_path):

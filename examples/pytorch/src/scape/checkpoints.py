@@ -57,6 +57,7 @@ class _Intent(NamedTuple):
         failures: the files of earlier saves that it could not write.
         parent: the checkpoint that its present state continues, if any.
         has_loaded: whether it has called load() or saved before.
+        listing, history: those of its Folder.
         sizes, weights: those of its Snapshot.
     """
 
@@ -66,6 +67,7 @@ class _Intent(NamedTuple):
     parent: Key | None
     has_loaded: bool
     listing: Listing
+    history: list[Key]
     sizes: Sizes
     weights: Mapping[str, tuple[tuple[int, ...], bytes]]
     nonce: int
@@ -241,7 +243,9 @@ class Checkpoints:
         state, last = self._state, self._last
         parent = last[0] if last and last[1] == self._training_id else None
         nonce = secrets.randbits(32)
-        own = _Intent(step, None, [*self._failures], parent, self._has_loaded, {}, {}, {}, nonce)
+        own = _Intent(
+            step, None, [*self._failures], parent, self._has_loaded, {}, [], {}, {}, nonce
+        )
         try:
             # The optimizers come first, since they may communicate.
             values = {name: state.value_of(name) for name in {**state.optimizers, **state.entries}}
@@ -250,14 +254,14 @@ class Checkpoints:
                 raise CheckpointError(f"the weights of {listed(with_nans)} have NaNs")
             if infinities > self._infinities:
                 raise CheckpointError("weights have become infinite")
-            snapshot, listing = Snapshot(state, values), self._folder.listing()
+            snapshot = Snapshot(state, values)
+            own = own._replace(listing=self._folder.listing(), history=self._folder.history())
         except PeerError:
             raise
         except Exception as error:  # The other ranks must learn of every error.
             refusal = f"step {step} is not saved, because {without_prefix(error) or repr(error)}"
             return None, own._replace(refusal=refusal), error
-        own = own._replace(listing=listing, sizes=snapshot.sizes, weights=snapshot.weights)
-        return snapshot, own, None
+        return snapshot, own._replace(sizes=snapshot.sizes, weights=snapshot.weights), None
 
     def _begin_run(self, sites: Sites, every: list[_Intent]) -> Run:
         held, folder = sites.merged([each.listing for each in every]), self._folder
@@ -271,10 +275,13 @@ class Checkpoints:
                 "does not continue; call load() first, or save to another folder"
             )
         if complete and not self._is_tidy:
-            set_aside(sites, held, parent or (number, 0, every[0].nonce, 1))
+            histories = [each.history for each in every]
+            set_aside(sites, held, histories, parent or (number, 0, every[0].nonce, 1))
         here = held[sites.own]
         if sites.is_first:
             folder.remove_drafts(but_of=sites.channel.name)
+            if parent is not None:
+                folder.note_resumed(parent)
         left = folder.listing()
         if not any(is_complete(left, key) for key in left):
             folder.touch(folder.path / FIRST_SAVE)

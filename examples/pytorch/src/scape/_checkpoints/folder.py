@@ -7,7 +7,7 @@ import json
 import os
 import re
 import zipfile
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
@@ -17,6 +17,9 @@ import torch
 FORMAT = 1
 MOST_PARTS = 1 << 20
 SUPERSEDED = "superseded"
+# This subfolder has an empty file for each checkpoint that the site has continued. They show which
+# checkpoints of a returning site are predecessors, after this site has pruned its own.
+RESUMED = "resumed"
 # This empty file exists until the folder has held a complete checkpoint. It tells an interrupted
 # first save, after which training starts anew, from a checkpoint that has lost files.
 FIRST_SAVE = "first-save-in-progress"
@@ -167,9 +170,22 @@ class Folder:
         names = (name for name in self.names() if name.startswith(_TEMPORARY))
         self.remove(self.path / n for n in names if not n.startswith(_TEMPORARY + but_of))
 
-    def set_aside(self, files: Mapping[Key, Sequence[int] | set[int]]) -> None:
-        for key, parts in files.items():
-            for part in parts:
-                with suppress(OSError):  # A file that stays is passed over again.
-                    (self.path / SUPERSEDED).mkdir(exist_ok=True)
-                    self.file(key, part).replace(self.path / SUPERSEDED / file_name(key, part))
+    def history(self) -> list[Key]:
+        """Returns the checkpoints that the site has continued."""
+        return [*Folder(self.path / RESUMED).listing()]
+
+    def note_resumed(self, key: Key) -> None:
+        resumed = Folder(self.path / RESUMED)
+        resumed.touch(resumed.file(key, 0))
+
+    def set_aside(self, files: Listing, links_only: bool = False) -> None:
+        """Moves files to the subfolder, or with `links_only` also leaves them where they are."""
+        for path in (self.file(key, part) for key, parts in files.items() for part in parts):
+            target = self.path / SUPERSEDED / path.name
+            with suppress(OSError):  # A file that stays is passed over again.
+                target.parent.mkdir(exist_ok=True)
+                if links_only:
+                    os.link(path, target)
+                else:
+                    path.replace(target)
+                    path.unlink()  # Renaming one link to another of the same file does nothing.

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from copy import deepcopy
 from functools import partial
 from typing import TypeVar
@@ -42,11 +42,19 @@ def warn(sites: Sites, text: str) -> None:
         log.warning("scape: %s", text)
 
 
-def set_aside(sites: Sites, held: BySite, parent: Key) -> None:
-    """Moves away this site's checkpoints that are no predecessors of `parent`."""
-    if sites.is_first and (keys := _core.checkpoints_to_set_aside(held, sites.own, parent)):
-        sites.folder.set_aside({key: held[sites.own][key] for key in keys})
-        steps = ", ".join(str(key[1]) for key in keys)
+def _foreign(sites: Sites, held: BySite, histories: Sequence[list[Key]], parent: Key) -> Listing:
+    """Returns this site's checkpoints that may be no predecessors of `parent`."""
+    known = sites.merged([{key: set() for key in history} for history in histories])
+    both = {site: {**known[site], **listing} for site, listing in held.items()}
+    return {k: held[sites.own][k] for k in _core.checkpoints_to_set_aside(both, sites.own, parent)}
+
+
+def set_aside(sites: Sites, held: BySite, histories: Sequence[list[Key]], parent: Key) -> None:
+    """Moves away what a run that continues `parent` must not delete. `histories` has each rank's
+    Folder.history()."""
+    if sites.is_first and (files := _foreign(sites, held, histories, parent)):
+        sites.folder.set_aside(files)
+        steps = ", ".join(str(key[1]) for key in files)
         place = sites.folder.path / SUPERSEDED
         warn(sites, f"this run does not continue the checkpoints of steps {steps}, now in {place}")
 
@@ -61,8 +69,11 @@ class Recovery:
 
     def __init__(self, sites: Sites, last: int | None) -> None:
         self._sites, folder = sites, sites.folder
-        own = together(sites.channel, lambda: (folder.listing(), FIRST_SAVE in folder.names()))
-        listings, are_new = zip(*sites.channel.gather(own))
+        own = together(
+            sites.channel,
+            lambda: (folder.listing(), folder.history(), FIRST_SAVE in folder.names()),
+        )
+        listings, self._histories, are_new = zip(*sites.channel.gather(own))
         self._found = sites.merged(listings)
         self._intact = deepcopy(self._found)
         self._corrupt: Listing = {}  # These are at this site.
@@ -84,6 +95,10 @@ class Recovery:
         assert (key := self.key) is not None
         wanted = sites.merged(sites.channel.gather({key: set(parts)}))
         by_site = {site: listing[key] for site, listing in wanted.items()}
+        if sites.is_first and not by_site[sites.own] <= self._intact[sites.own].get(key, set()):
+            # Once the site has such a file, a start after a kill would take these for predecessors.
+            foreign = _foreign(sites, self._found, self._histories, key)
+            sites.folder.set_aside(foreign, links_only=True)
         copies = sites.start_copies(key, self._intact, by_site, lambda e: failures.append(str(e)))
         if copies is None:
             return
@@ -102,7 +117,9 @@ class Recovery:
         if sites.is_first:
             unreplaced = self._corrupt.get(key, set()) - self._intact[sites.own].get(key, set())
             sites.folder.set_aside({key: unreplaced})
-        set_aside(sites, self._found, key)
+        set_aside(sites, self._found, self._histories, key)
+        if sites.is_first:
+            sites.folder.note_resumed(key)
         sites.channel.gather(None)
 
     def _verify(self, key: Key) -> list[str]:

@@ -119,7 +119,7 @@ def save_onto_a_full_disk(root):
 def test_a_full_disk_is_named_and_fills_no_other(ranks, tmp_path):
     ranks(2, save_onto_a_full_disk, tmp_path)
     assert ranks(1, load, tmp_path, "b")[0][0] == 9
-    assert len([*(tmp_path / "b").iterdir()]) == 6
+    assert len([*(tmp_path / "b").glob("*.pt")]) == 6  # This would also match a draft.
 
 
 def save_unsound_weights(root):

@@ -5,8 +5,10 @@ import multiprocessing
 
 import machine
 import pytest
+import scape
 import torch
-from checkpointed import are_equal, files_of, save_at
+import torch.distributed as dist
+from checkpointed import SHORT, are_equal, files_of, save_at
 from safetensors.torch import load_file
 from scape import export
 from small_model import Model
@@ -70,3 +72,58 @@ def test_it_says_what_it_passes_over(ranks, tmp_path, capfd):
     assert exported(tmp_path / "a", "--step", "4") is None
     assert f"{file} is corrupt" in capfd.readouterr().err
     assert are_equal(exported(tmp_path / "a"), earlier)
+
+
+def save_stages_with_experts(root, same_names):
+    """Ranks 0 and 2 have the first stage. Each rank has a buffer of its own."""
+
+    def make():
+        rank, stage = dist.get_rank(), dist.get_rank() % 2
+        torch.manual_seed(stage)
+        name = "layer" if same_names else f"layer{stage}"
+        model = nn.ModuleDict({name: nn.Linear(64, 128), f"expert{stage}": nn.Linear(64, 64)})
+        model.register_buffer(f"own{stage}", torch.zeros(5000))
+        model.to(machine.device())
+        layer, expert = (each.parameters() for each in model.values())
+        how = {**SHORT, "process_group": replicas, "model": model, "rank_local": f"own{stage}"}
+        experts = scape.SparseAdamS(expert, **how)
+        optimizer = scape.SparseAdamW(layer, **how, pipeline_group=pipeline, also_steps=experts)
+        state = {"experts": experts, "model": model, "optimizer": optimizer}
+        return model, optimizer, scape.Checkpoints(root / "ab"[rank // 2], state)
+
+    def train(model, optimizer, steps):
+        for step in steps:
+            data = torch.Generator().manual_seed(10 * step + dist.get_rank())
+            x = torch.randn(8, 64, generator=data).to(machine.device())
+            sum(each(x).square().mean() for each in model.values()).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            next(model.buffers()).add_(dist.get_rank())
+
+    replicas = dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0]
+    pipeline = dist.new_subgroups_by_enumeration([[0, 1], [2, 3]])[0]
+    model, optimizer, checkpoints = make()
+    train(model, optimizer, range(5))
+    checkpoints.save(5)
+    checkpoints.wait()
+    optimizer.deliver()
+    resumed, optimizer, checkpoints = make()
+    assert checkpoints.load() == 5
+    optimizer.deliver()
+    checkpoints.wait()
+    assert are_equal(resumed.state_dict(), model.state_dict())
+    return model.state_dict()
+
+
+@pytest.mark.gloo_only("the files do not depend on the device")
+def test_it_joins_pipeline_stages(ranks, tmp_path):
+    first, second, *_ = ranks(4, save_stages_with_experts, tmp_path, False)
+    assert are_equal(exported(tmp_path / "b"), {**first, **second})
+
+
+@pytest.mark.slow
+@pytest.mark.gloo_only("the files do not depend on the device")
+def test_it_refuses_different_tensors_of_one_name(ranks, tmp_path, capfd):
+    ranks(4, save_stages_with_experts, tmp_path, True)
+    assert exported(tmp_path / "b") is None
+    assert "different plain tensors named 'layer." in capfd.readouterr().err

@@ -247,7 +247,9 @@ scape_status scape_use_recipe(scape_settings* settings, scape_recipe recipe);
 
 #if defined(SCAPE_C_WITH_GLOO) || defined(SCAPE_DOXYGEN)
 //! Collective. Connects the ranks over Gloo, with the timeouts of `settings`. `address` is
-//! "host:port", where rank 0 listens until all have come. See scape::gloo_communicator.
+//! "host:port", where rank 0 listens until all have come. Off loopback, all ranks need the
+//! same secret in the environment variable SCAPE_SECRET. SCAPE_JOB and SCAPE_TRUSTED_NETWORK apply
+//! too; see scape::gloo_communicator and scape::gloo_options.
 scape_status scape_connect_gloo(scape_transport* transport, char const* address, int rank,
                                 int ranks, scape_settings const* settings);
 #endif

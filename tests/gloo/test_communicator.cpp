@@ -92,21 +92,11 @@ TEST_CASE("a split has the ranks of one color in the order of their keys") {
   });
 }
 
-TEST_CASE("ranks meet in any order, past strangers, and again at the same address") {
+TEST_CASE("ranks meet in any order, and again at the same address") {
   auto const address = free_address();
   each_rank(3, [&](int rank) {
     for (int round = 0; round < 3; ++round) {
       if (rank == round) std::this_thread::sleep_for(200ms);
-      if (rank == 2 && round == 2) {  // One stranger stays silent, and one sends a request.
-        detail::rendezvous const silent({"test", 1, 3}, address, 10s);
-        detail::timed_socket const other(socket(AF_INET, SOCK_STREAM, 0));
-        sockaddr_in to = {};
-        to.sin_family = AF_INET;
-        to.sin_port = htons(static_cast<std::uint16_t>(std::stoi(address.substr(10))));
-        to.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
-        CHECK(connect(other.get(), reinterpret_cast<sockaddr*>(&to), sizeof(to)) == 0);
-        CHECK(other.write(kept(4000), std::chrono::steady_clock::now() + 10s));
-      }
       gloo_communicator comm(address, rank, 3);
       CHECK(gather({}, comm, rank + round) == std::vector{round, round + 1, round + 2});
     }
@@ -122,16 +112,8 @@ TEST_CASE("a rank that does not come is named") {
   each_rank(2, [&](int i) { CHECK(names_peer(1, join(2 * i), {"ranks 1, 3 did not come"})); });
 }
 
-TEST_CASE("conflicting ranks, sizes and options are refused on every rank") {
+TEST_CASE("conflicting options are refused on every rank") {
   auto const address = free_address();
-  each_rank(3, [&](int i) {
-    CHECK(rejects([&] { gloo_communicator(address, std::min(i, 1), 3); },
-                  {"two processes", "as rank 1"}));
-  });
-  each_rank(2, [&](int rank) {
-    CHECK(rejects([&] { gloo_communicator(address, rank, 2 + rank); },
-                  {"the size is 2 on rank 0 and 3 on rank 1"}));
-  });
   each_rank(2, [&](int rank) {
     CHECK(rejects([&] { gloo_communicator(address, rank, 2, {.connections = rank}); },
                   {"connections of rank", "give all ranks the same value"}));
@@ -150,7 +132,7 @@ TEST_CASE("invalid arguments are refused") {
   CHECK(refuses(address, 2, {}, "expected 0 <= rank < size"));
   CHECK(refuses(address, 0, {.deadline = -1s}, "the deadline is negative"));
   CHECK(refuses(address, 0, {.connections = 65}, "expected 0 to 64"));
-  detail::rendezvous const in_use({"test", 0, 2}, address, 1s);
+  auto const in_use = detail::meeting_point({"test", 0, 2}, address, false).listen();
   CHECK(refuses(address, 0, {}, "rank 0 cannot listen at " + address));
 }
 

@@ -11,7 +11,7 @@
 #include <string>
 #include <utility>
 
-#include <scape/detail/comm/gloo/rendezvous.hpp>
+#include <scape/detail/comm/gloo/timed_socket.hpp>
 
 namespace scape::testing {
 

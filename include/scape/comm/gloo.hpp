@@ -12,7 +12,9 @@
 //! is late ends the communicator: every other rank gets a peer_error that names it, now and from
 //! every later call. The survivors can then create a new communicator.
 //!
-//! The connections are neither authenticated nor encrypted, so use a private network or a VPN.
+//! Off loopback, all ranks need the same secret in the environment variable SCAPE_SECRET, and
+//! OpenSSL's libcrypto at run time. The secret keeps strangers out, but nothing is encrypted. So
+//! use a VPN wherever others can read or change the traffic.
 
 #include <scape/config.hpp>  // first: it tells an old compiler what is wrong
 
@@ -20,10 +22,8 @@
 
 #include <algorithm>
 #include <array>
-#include <chrono>
 #include <cstddef>
 #include <cstdint>
-#include <functional>
 #include <memory>
 #include <span>
 #include <string>
@@ -33,7 +33,6 @@
 
 #include <scape/concepts.hpp>
 #include <scape/context/host.hpp>
-#include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
 #include <scape/detail/comm/extensions.hpp>
 #include <scape/detail/comm/gloo/engine.hpp>
@@ -59,15 +58,22 @@ class gloo_communicator {
       detail::basic_handle<detail::gloo_engine, detail::gloo_operation*, host_context>;
 
   //! Collective. `address` is "host:port", with an IPv6 address in brackets. Rank 0 listens there
-  //! until all have come, so the next communicator may use it again. Each rank then listens at free
-  //! ports of its own address on the route to rank 0, which all ranks must be able to reach.
+  //! until all have come, so the next communicator may use it again. If the host is a name that
+  //! rank 0's machine resolves to loopback, a job with a secret listens on all its addresses. Each
+  //! rank then listens briefly at free ports of its own address on the route to rank 0, which all
+  //! ranks must be able to reach. `size` is at most max_gloo_ranks.
   //!
-  //! The first communicator over a long link measures it, which takes up to 150 round trips. Throws
-  //! argument_error for invalid or conflicting arguments, peer_error if a rank does not come within
-  //! options.startup_deadline, and resource_error if sockets or threads run out.
+  //! Rank 0 turns away a process with another secret, job or size, and the older of two with the
+  //! same rank. Only that process gets an argument_error, and rank 0 keeps waiting.
+  //!
+  //! The first communicator between machines measures the link, which takes up to 170 round trips.
+  //! Throws argument_error for invalid or conflicting arguments, a missing secret, or a long link
+  //! to a public address without options.trusted_network. Throws peer_error if a rank does not come
+  //! within options.startup_deadline or cannot be reached, and resource_error if descriptors or
+  //! threads run out.
   gloo_communicator(std::string const& address, int rank, int size,
                     gloo_options const& options = {})
-      : gloo_communicator(meet(address, rank, size, checked(options)), checked(options)) {}
+      : gloo_communicator(meet(address, rank, size, detail::completed(name, options))) {}
 
   [[nodiscard]] int rank() const noexcept { return rank_; }
   [[nodiscard]] int size() const noexcept { return size_; }
@@ -99,9 +105,9 @@ class gloo_communicator {
     detail::caller const part{name,
                               static_cast<int>(std::ranges::find(members, rank_) - members.begin()),
                               static_cast<int>(members.size())};
-    return {detail::connect_through(part, engine(), members, std::vector(members.size(), 1),
-                                    options_.deadline),
-            options_};
+    return {
+        detail::connect_through(part, engine(), members, std::vector(members.size(), 1), options_),
+        options_};
   }
 
   //! Ends the communicator: the peers get a peer_error with this message. It does not wait.
@@ -125,28 +131,18 @@ class gloo_communicator {
     engine_->restart_numbers();
   }
 
-  static gloo_options checked(gloo_options options) {
-    for (auto* const timeout : {&options.deadline, &options.startup_deadline}) {
-      detail::expect(timeout->count() >= 0, name, "the deadline is negative");
-      *timeout = std::min<std::chrono::milliseconds>(*timeout, std::chrono::hours(24 * 365));
-    }
-    detail::expect(options.connections >= 0 && options.connections <= detail::most_connections,
-                   name,
-                   detail::concat({"connections is ", options.connections, ", expected 0 to ",
-                                   detail::most_connections}));
-    return options;
-  }
-  static std::unique_ptr<detail::gloo_engine> meet(std::string const& address, int rank, int size,
-                                                   gloo_options const& options) {
+  static gloo_communicator meet(std::string const& address, int rank, int size,
+                                gloo_options const& options) {
     detail::expect(rank >= 0 && rank < size, name,
                    detail::concat({"the rank is ", rank, " and the size ", size,
                                    ", expected 0 <= rank < size"}));
+    detail::expect(size <= max_gloo_ranks, name,
+                   detail::concat({"the size is ", size, ", expected at most ", max_gloo_ranks}));
     detail::caller const who{name, rank, size};
-    detail::rendezvous meeting(who, address, options.startup_deadline);
-    detail::gloo_mesh mesh(who, meeting.own_host(), std::vector(detail::at(size), 1),
-                           options.deadline,
-                           [&](auto const& out, auto) { return meeting.exchange(out); });
-    return std::make_unique<detail::gloo_engine>(who, std::move(mesh), options.deadline);
+    static_cast<void>(detail::bbr_from(who));  // An invalid variable is refused before any wait.
+    return {std::make_unique<detail::gloo_engine>(who, detail::first_mesh(who, address, options),
+                                                  options.deadline),
+            options};
   }
 
   [[nodiscard]] detail::caller who(std::string_view operation) const noexcept {
@@ -174,13 +170,6 @@ struct detail::hints<gloo_communicator> : default_hints<gloo_communicator> {
   //! Identifies a rank's machine by its IP address, since distant machines may have equal names.
   [[nodiscard]] static std::uint64_t machine(gloo_communicator const& comm) {
     return hash_of_text(comm.engine().host());
-  }
-
- private:
-  static std::uint64_t hash_of_text(std::string_view text) noexcept {
-    xxh64 hash;
-    hash.add(std::as_bytes(std::span(text)));
-    return hash.value();
   }
 };
 

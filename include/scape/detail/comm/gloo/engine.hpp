@@ -31,9 +31,11 @@
 #include <scape/context/host.hpp>
 #include <scape/detail/base/comm_lock.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
+#include <scape/detail/comm/gloo/inbox.hpp>
 #include <scape/detail/comm/gloo/mesh.hpp>
 #include <scape/detail/comm/gloo/operation.hpp>
-#include <scape/detail/comm/gloo/rendezvous.hpp>
+#include <scape/detail/comm/gloo/sockets.hpp>
+#include <scape/detail/comm/gloo/verdict.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
@@ -50,7 +52,7 @@ class gloo_engine {
         peers_(at(who.size)) {
     for_each_peer([&](int r) {
       auto& p = peers_[at(r)];
-      p.round_trip = mesh_->round_trip(r);
+      p.link = mesh_->link_to(r);
       for (int i = 0; i < mesh_->connections(r); ++i)
         p.inboxes.emplace_back(*mesh_, r, i, slots_for(r));
     });
@@ -81,10 +83,7 @@ class gloo_engine {
   [[nodiscard]] int rank() const noexcept { return who_.rank; }
   [[nodiscard]] int size() const noexcept { return who_.size; }
   [[nodiscard]] std::string const& host() const noexcept { return host_; }
-  //! See gloo_mesh::round_trip().
-  [[nodiscard]] std::chrono::microseconds round_trip(int r) const noexcept {
-    return peers_[at(r)].round_trip;
-  }
+  [[nodiscard]] gloo_mesh::link link_to(int r) const noexcept { return peers_[at(r)].link; }
   [[nodiscard]] comm_lock& lender() noexcept { return loan_; }
   //! Makes errors number the operations from here on, without those that set the engine up.
   void restart_numbers() noexcept { first_shown_ = started_; }
@@ -149,7 +148,7 @@ class gloo_engine {
     std::string text;
   };
   struct peer {
-    std::chrono::microseconds round_trip{};
+    gloo_mesh::link link;
     std::vector<gloo_inbox> inboxes;  // There is one per connection.
     gloo_sending farewell;
     bool has_ended = false;  // Nothing more arrives from it.
@@ -168,7 +167,7 @@ class gloo_engine {
   //! A connection's slots must hold what it carries in a round trip, which on stock Linux is 3 MB.
   //! With many connections, they share 256 MiB.
   [[nodiscard]] std::size_t slots_for(int r) const noexcept {
-    bool const is_long = mesh_->connections(r) > 1 || mesh_->round_trip(r) >= long_round_trip;
+    bool const is_long = mesh_->connections(r) > 1 || link_to(r).round_trip >= long_round_trip;
     return std::clamp<std::size_t>(1024 / at(mesh_->connections()), 8, is_long ? 32 : 16);
   }
 

@@ -4,13 +4,18 @@
 //! @file
 //! Gives a Gloo communicator as many connections as its links need.
 //!
-//! Stock Linux limits a connection to about 3 MB per round trip. So ranks with distant peers time
-//! exchanges on 1, 3, 9 and more connections per peer, for as long as that raises the rate. If it
-//! falls, they have overrun the link, and a number in between gets a trial too. More than the link
-//! needs would cost CPU time, since TCP hands a slow connection's data to the network in small
-//! segments. The same messages warm up the connections' congestion control.
+//! Stock Linux limits a connection to about 3 MB per round trip, and clouds limit its rate. So
+//! ranks with distant peers time exchanges on 1, 3, 9 and more connections per peer, for as long as
+//! that raises the rate. If it falls, they have overrun the link, and a number in between gets a
+//! trial too. More than the link needs would cost CPU time, since TCP hands a slow connection's
+//! data to the network in small segments. The same messages warm up the connections' congestion
+//! control.
+//!
+//! A peer is distant if the link to it is long. In a job without such links, it is distant if it is
+//! on another machine.
 
 #include <algorithm>
+#include <array>
 #include <chrono>
 #include <cmath>
 #include <cstddef>
@@ -23,6 +28,7 @@
 
 #include <scape/context/host.hpp>
 #include <scape/detail/base/hash_word.hpp>
+#include <scape/detail/comm/gloo/connect_mesh.hpp>
 #include <scape/detail/comm/gloo/engine.hpp>
 #include <scape/detail/comm/gloo/options.hpp>
 
@@ -40,9 +46,10 @@ template <class T>
 
 //! Collective over `parent`. Connects its ranks `members`, among which this rank is number
 //! who.rank, by counts[i] connections to member i.
-[[nodiscard]] inline std::unique_ptr<gloo_engine> connect_through(
-    caller who, gloo_engine& parent, std::span<int const> members, std::vector<int> counts,
-    std::chrono::milliseconds deadline) {
+[[nodiscard]] inline std::unique_ptr<gloo_engine> connect_through(caller who, gloo_engine& parent,
+                                                                  std::span<int const> members,
+                                                                  std::vector<int> counts,
+                                                                  gloo_options const& options) {
   auto const swap_addresses = [&](std::vector<std::byte> const& out, gloo_engine::counts bytes) {
     // The parent's blocks are in the order of its own ranks.
     std::vector<std::int64_t> by_rank(at(parent.size()));
@@ -60,8 +67,17 @@ template <class T>
     copy(received, sent, /*to_parent=*/false);
     return sent;
   };
+  auto const agree = [&](gloo_verdict const& own) {
+    gloo_verdict worst;
+    for (auto const& each : gather_over(parent, own)) worst.keep_worse(each);
+    return worst;
+  };
+  introducer const group{{who.operation, parent.rank(), parent.size()},
+                         {members.begin(), members.end()},
+                         swap_addresses,
+                         agree};
   return std::make_unique<gloo_engine>(
-      who, gloo_mesh(who, parent.host(), std::move(counts), deadline, swap_addresses), deadline);
+      who, connect_mesh({who, parent.host(), std::move(counts)}, options, group), options.deadline);
 }
 
 //! Its functions are collective, and decide alike on all ranks.
@@ -81,15 +97,17 @@ class link_trial {
  private:
   using clock = std::chrono::steady_clock;
 
-  //! What a trial has found. A rank had at most `peers` distant ones.
+  //! What a trial has found. A rank had at most `peers` distant ones. Short links have a
+  //! `round_trip` of 0.
   struct plan {
     int connections = 0, peers = 0;
     double round_trip = 0;
   };
-  //! This process's last trial, which spares a split or a regroup another.
+  using plans = std::array<plan, 2>;  //!< The first is for short links, the second for long ones.
+  //! This process's last trials, which spare a split or a regroup another.
   struct memory {
     std::mutex mutex;
-    plan last;
+    plans last;
   };
   static memory& remembered() {
     static memory one;
@@ -101,61 +119,90 @@ class link_trial {
   static constexpr double full_round_trips =
       6;  //!< So long an exchange has filled its connections.
   static constexpr double quick_round_trips = 1.25;  //!< So short a one needs no more of them.
+  //! On short links, this many seconds take the round trip's place in the lengths of exchanges.
+  static constexpr double short_link_period = 0.005;
   static constexpr int growth = 3;  //!< Each trial has so many times the last one's connections.
   static constexpr double trial_round_trips = 2.5;  //!< It takes so long if the rate grows as much.
   static constexpr double least_gain = 1.2;  //!< It must multiply the rate by this much to stay.
   static constexpr double good_share = 0.7;  //!< It ends early at this share of the rate hoped for.
 
   link_trial(caller who, std::unique_ptr<gloo_engine> first, gloo_options const& options)
-      : who_(who), deadline_(options.deadline), engine_(std::move(first)) {
-    std::vector<std::int64_t> own(at(who.size)), theirs(own);
-    for (int r = 0; r < who.size; ++r) own[at(r)] = engine_->round_trip(r).count();
-    std::vector<std::int64_t> const counts(own.size(), sizeof(own[0]));
-    engine_->wait(engine_->exchange(std::as_bytes(std::span(own)), counts,
-                                    std::as_writable_bytes(std::span(theirs)), counts),
-                  {});
+      : who_(who), options_(options), engine_(std::move(first)) {
+    auto const trips = agreed_round_trips();
+    auto const long_peers = peers_where([&](int r) { return trips[at(r)] >= long_round_trip; });
+    auto const remote_peers =
+        peers_where([&](int r) { return engine_->link_to(r).leaves_machine; });
+    // Two sets of further connections are open during a trial, each with one to every other peer.
+    auto const others = 2 * (who.size + spare_descriptors);
     struct survey {
-      plan links, known;
-      std::int64_t asked = 0;
-    } mine{.links = {}, .known = {}, .asked = options.connections};
-    for (int r = 0; r < who.size; ++r) {
-      auto const microseconds = std::max(own[at(r)], theirs[at(r)]);
-      if (r == who.rank || (microseconds < long_round_trip.count() && mine.asked == 0)) continue;
-      distant_.push_back(r);
-      mine.links.round_trip = std::max(mine.links.round_trip, 1e-6 * double(microseconds));
-    }
-    mine.links.peers = static_cast<int>(distant_.size());
+      plans known;
+      double round_trip;
+      std::int64_t long_peers, remote_peers, affordable, asked;
+    } mine{.known = {},
+           .round_trip = std::chrono::duration<double>(std::ranges::max(trips)).count(),
+           .long_peers = std::ssize(long_peers),
+           .remote_peers = std::ssize(remote_peers),
+           .affordable = (free_descriptors(others + 2 * most_connections) - others) / 2,
+           .asked = options.connections};
     {
       std::lock_guard const lock(remembered().mutex);
       mine.known = remembered().last;
     }
-    for (int r = 0; auto const& each : gather_over(*engine_, mine)) {
+    auto const all = gather_over(*engine_, mine);
+    for (int r = 0; auto const& each : all) {
       expect_equal(who, concat({"connections of rank ", r++}), each.asked, mine.asked,
                    "give all ranks the same value");
-      peers_ = std::max(peers_, each.links.peers);
-      round_trip_ = std::max(round_trip_, each.links.round_trip);
-      known_.push_back(each.known);
+      if (each.long_peers > 0) round_trip_ = std::max(round_trip_, each.round_trip);
+      affordable_ = std::min(affordable_, static_cast<int>(each.affordable));
     }
+    for (auto const& each : all) {
+      auto const distant = has_long_links() ? each.long_peers : each.remote_peers;
+      peers_ = std::max(peers_, static_cast<int>(distant));
+      known_.push_back(each.known[has_long_links() ? 1 : 0]);
+    }
+    distant_ = has_long_links() ? long_peers : remote_peers;
+    if (mine.asked > 0) distant_ = peers_where([](int) { return true; });
+  }
+  //! Returns the round trip to each rank, as the longer one of what the two ends have measured.
+  [[nodiscard]] std::vector<std::chrono::microseconds> agreed_round_trips() const {
+    std::vector<std::chrono::microseconds> own(at(who_.size)), trips(own);
+    for (int r = 0; r < who_.size; ++r) own[at(r)] = engine_->link_to(r).round_trip;
+    std::vector<std::int64_t> const counts(own.size(), sizeof(own[0]));
+    engine_->wait(engine_->exchange(std::as_bytes(std::span(own)), counts,
+                                    std::as_writable_bytes(std::span(trips)), counts),
+                  {});
+    for (std::size_t r = 0; r < own.size(); ++r) trips[r] = std::max(trips[r], own[r]);
+    return trips;
+  }
+  template <class F>
+  [[nodiscard]] std::vector<int> peers_where(F const& holds) const {
+    std::vector<int> peers;
+    for (int r = 0; r < who_.size; ++r) {
+      if (r != who_.rank && holds(r)) peers.push_back(r);
+    }
+    return peers;
   }
 
   //! Returns the connections per distant peer, or 0 if only a trial can tell.
   [[nodiscard]] int planned() const noexcept {
     if (peers_ == 0 || most_per_peer() == 1) return 1;
     for (auto const& p : known_) {
-      bool const is_alike = p.round_trip > round_trip_ / 2 && p.round_trip < round_trip_ * 2;
-      if (is_alike && (p.connections > 1 || peers_ >= p.peers))
+      bool const is_alike = p.round_trip >= round_trip_ / 2 && p.round_trip <= round_trip_ * 2;
+      if (p.connections > 0 && is_alike && (p.connections > 1 || peers_ >= p.peers))
         return std::min((p.connections * p.peers + peers_ - 1) / peers_, most_per_peer());
     }
     return 0;
   }
-  [[nodiscard]] int most_per_peer() const noexcept {
-    return std::max(most_connections / peers_, 1);
+  [[nodiscard]] int most_per_peer() const noexcept { return std::max(affordable_ / peers_, 1); }
+  [[nodiscard]] bool has_long_links() const noexcept { return round_trip_ > 0; }
+  [[nodiscard]] double period() const noexcept {
+    return has_long_links() ? round_trip_ : short_link_period;
   }
   [[nodiscard]] std::unique_ptr<gloo_engine> with_connections(int count) const {
     std::vector<int> all(at(who_.size)), counts(all.size(), 1);
     std::ranges::generate(all, [rank = 0]() mutable { return rank++; });
     for (int const r : distant_) counts[at(r)] = count;
-    return connect_through(who_, *engine_, all, std::move(counts), deadline_);
+    return connect_through(who_, *engine_, all, std::move(counts), options_);
   }
 
   void measure() {
@@ -175,7 +222,7 @@ class link_trial {
       }
       return gain;
     };
-    while (count < most_per_peer() && rate * round_trip_ * quick_round_trips < most_bytes) {
+    while (count < most_per_peer() && rate * period() * quick_round_trips < most_bytes) {
       auto const more = std::min(growth * count, most_per_peer());
       auto const gain = try_with(more);
       if (gain >= least_gain) continue;
@@ -184,21 +231,21 @@ class link_trial {
       break;
     }
     std::lock_guard const lock(remembered().mutex);
-    remembered().last = {count, peers_, round_trip_};
+    remembered().last[has_long_links() ? 1 : 0] = {count, peers_, round_trip_};
   }
   //! Doubles the exchanges' size until the connections are full, and returns their rate.
   double warm_up() {
     auto const until = end_of_series();
     for (auto bytes = first_bytes;; bytes *= 2) {
       auto const last = time(*engine_, bytes, until);
-      if (last.is_late || last.seconds > full_round_trips * round_trip_ || bytes >= most_bytes)
+      if (last.is_late || last.seconds > full_round_trips * period() || bytes >= most_bytes)
         return rate_of(bytes, last.seconds);
     }
   }
   //! The first exchange on new connections goes to TCP's slow start, and one that stays well below
   //! the `hoped` rate may have been disturbed.
   double rate_of_new(gloo_engine& engine, double hoped) {
-    auto const bytes = std::min(trial_round_trips * round_trip_ * hoped, most_bytes);
+    auto const bytes = std::min(trial_round_trips * period() * hoped, most_bytes);
     auto const until = end_of_series();
     double best = 0;
     for (int attempt = 0; attempt < 4 && best < good_share * hoped; ++attempt) {
@@ -237,15 +284,16 @@ class link_trial {
   [[nodiscard]] clock::time_point end_of_series() const {
     std::chrono::duration<double> const longest(std::max(4.0, 40 * round_trip_));
     return clock::now() +
-           std::min(std::chrono::ceil<std::chrono::milliseconds>(longest), deadline_ / 8);
+           std::min(std::chrono::ceil<std::chrono::milliseconds>(longest), options_.deadline / 8);
   }
 
   caller who_;
-  std::chrono::milliseconds deadline_;
+  gloo_options const& options_;
   std::unique_ptr<gloo_engine> engine_;
   std::vector<int> distant_;
-  int peers_ = 0;          // The most distant peers of any rank.
-  double round_trip_ = 0;  // The longest one, in seconds.
+  int peers_ = 0;                      // The most distant peers of any rank.
+  double round_trip_ = 0;              // The longest one, in seconds, or 0 without long links.
+  int affordable_ = most_connections;  // All ranks have the descriptors to try so many.
   std::vector<plan> known_;
   std::vector<std::uint64_t> noise_;
 };

@@ -19,6 +19,7 @@
 #include <vector>
 
 #include <scape/detail/comm/collective_arguments.hpp>
+#include <scape/detail/comm/gloo/inbox.hpp>
 #include <scape/detail/comm/gloo/mesh.hpp>
 
 namespace scape::detail {

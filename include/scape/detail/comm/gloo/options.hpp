@@ -2,11 +2,20 @@
 #pragma once
 
 //! @file
-//! The options of a Gloo communicator.
+//! The options and limits of a Gloo communicator.
 
+#include <algorithm>
 #include <chrono>
+#include <cstdlib>
+#include <optional>
+#include <string>
+
+#include <scape/error.hpp>
 
 namespace scape {
+
+//! The most ranks of a Gloo communicator. Each rank has a thread and a connection for every peer.
+inline constexpr int max_gloo_ranks = 1024;
 
 struct gloo_options {
   //! How long a rank waits for the others to do their part of an operation, transfer included.
@@ -15,8 +24,49 @@ struct gloo_options {
   //! whole `deadline` apart, so for a regroup it must be the longer one.
   std::chrono::milliseconds startup_deadline = std::chrono::minutes(10);
   //! The number of TCP connections to each peer, at most 64 and equal on all ranks. With 0, a peer
-  //! within a round trip of 1 ms gets one, and a distant peer as many as raise the measured rate.
+  //! on another machine gets as many as raise the measured rate.
   int connections = 0;
+  //! The job's shared secret, which ranks prove to each other without sending it. It is required
+  //! off loopback, and should be long and random. The default is the variable SCAPE_SECRET.
+  std::optional<std::string> secret = {};
+  //! The job's name. Rank 0 turns away ranks with another. The default is the variable SCAPE_JOB.
+  std::optional<std::string> job = {};
+  //! Allows unencrypted links to public addresses with a round trip of 5 ms or more. The default is
+  //! whether the variable SCAPE_TRUSTED_NETWORK is 1.
+  std::optional<bool> trusted_network = {};
 };
 
+namespace detail {
+
+//! The most connections that a rank opens to make long messages faster.
+inline constexpr int most_connections = 64;
+
+//! Returns an environment variable, or an empty string if it is not set.
+[[nodiscard]] inline std::string environment_variable(char const* name) {
+  auto const* const value = std::getenv(name);
+  return value == nullptr ? "" : value;
+}
+
+//! Returns the options with the environment's defaults filled in. Throws argument_error if one of
+//! them is invalid.
+[[nodiscard]] inline gloo_options completed(caller who, gloo_options options) {
+  for (auto* const timeout : {&options.deadline, &options.startup_deadline}) {
+    expect(timeout->count() >= 0, who, "the deadline is negative");
+    *timeout = std::min<std::chrono::milliseconds>(*timeout, std::chrono::hours(24 * 365));
+  }
+  expect(options.connections >= 0 && options.connections <= most_connections, who,
+         concat({"connections is ", options.connections, ", expected 0 to ", most_connections}));
+  if (!options.secret) options.secret = environment_variable("SCAPE_SECRET");
+  if (!options.job) options.job = environment_variable("SCAPE_JOB");
+  if (!options.trusted_network) {
+    auto const value = environment_variable("SCAPE_TRUSTED_NETWORK");
+    expect(value.empty() || value == "0" || value == "1", who,
+           concat({"the environment variable SCAPE_TRUSTED_NETWORK is '", value,
+                   "', expected 0 or 1"}));
+    options.trusted_network = value == "1";
+  }
+  return options;
+}
+
+}  // namespace detail
 }  // namespace scape

@@ -2,304 +2,199 @@
 #pragma once
 
 //! @file
-//! Lets ranks that know only rank 0's address tell each other theirs. Gloo's own stores need a
-//! common disk or a Redis server.
-//!
-//! Every other rank connects to rank 0, and sends a greeting and one block for each rank. Once all
-//! have, rank 0 stops listening, and answers each with a verdict and the blocks that are for it.
+//! Lets ranks that know only rank 0's address talk to each other through it, until Gloo has
+//! connected them. Gloo's own stores need a common disk or a Redis server, and admit everybody.
 
-#include <netdb.h>
-#include <poll.h>
+#include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <sys/socket.h>
-#include <unistd.h>
 
 #include <algorithm>
-#include <array>
-#include <cerrno>
-#include <charconv>
 #include <chrono>
 #include <cstddef>
-#include <cstdint>
-#include <cstring>
-#include <list>
-#include <memory>
+#include <numeric>
 #include <span>
 #include <string>
-#include <string_view>
-#include <system_error>
 #include <thread>
 #include <utility>
 #include <vector>
 
+#include <scape/detail/base/warning.hpp>
+#include <scape/detail/comm/gloo/addresses.hpp>
+#include <scape/detail/comm/gloo/connect_mesh.hpp>
+#include <scape/detail/comm/gloo/door.hpp>
+#include <scape/detail/comm/gloo/meeting_point.hpp>
+#include <scape/detail/comm/gloo/options.hpp>
+#include <scape/detail/comm/gloo/proof.hpp>
 #include <scape/detail/comm/gloo/sockets.hpp>
+#include <scape/detail/comm/gloo/timed_socket.hpp>
+#include <scape/detail/comm/gloo/verdict.hpp>
 #include <scape/error.hpp>
 #include <scape/span.hpp>
 
 namespace scape::detail {
 
-//! Returns "rank 1" or "ranks 1, 3".
-[[nodiscard]] inline std::string name_ranks(std::span<int const> ranks) {
-  std::string text = ranks.size() == 1 ? "rank" : "ranks";
-  for (int const r : ranks) text += concat({r == ranks[0] ? " " : ", ", r});
-  return text;
-}
-
-//! A non-blocking TCP socket. Its calls return false once it has failed or the time is over.
-class timed_socket {
- public:
-  using clock = std::chrono::steady_clock;
-
-  explicit timed_socket(int descriptor = -1) noexcept : descriptor_(descriptor) {}
-  timed_socket(timed_socket&& other) noexcept : descriptor_(std::exchange(other.descriptor_, -1)) {}
-  timed_socket& operator=(timed_socket&& other) noexcept {
-    std::swap(descriptor_, other.descriptor_);
-    return *this;
-  }
-  ~timed_socket() {
-    if (descriptor_ >= 0) close(descriptor_);
-  }
-
-  [[nodiscard]] int get() const noexcept { return descriptor_; }
-
-  [[nodiscard]] bool await(short event, clock::time_point until) const noexcept {
-    pollfd one{descriptor_, event, 0};
-    while (poll(&one, 1, poll_milliseconds) <= 0) {
-      if (clock::now() >= until) return false;
-    }
-    return true;
-  }
-  [[nodiscard]] bool write(std::span<std::byte const> bytes, clock::time_point until) const {
-    while (!bytes.empty() && await(POLLOUT, until)) {
-      auto const count = send(descriptor_, bytes.data(), bytes.size(), MSG_NOSIGNAL);
-      if (count < 0 && errno != EAGAIN && errno != EINTR) return false;
-      bytes = bytes.subspan(at(std::max<std::int64_t>(count, 0)));
-    }
-    return bytes.empty();
-  }
-  //! Reads what has arrived, and removes that many bytes from the front of `rest`.
-  [[nodiscard]] bool read_some(std::span<std::byte>& rest) const noexcept {
-    auto const count = recv(descriptor_, rest.data(), rest.size(), 0);
-    if (count > 0) rest = rest.subspan(at(count));
-    return count > 0 || (count < 0 && (errno == EAGAIN || errno == EINTR));
-  }
-  [[nodiscard]] bool read(std::span<std::byte> bytes, clock::time_point until) const noexcept {
-    while (!bytes.empty() && await(POLLIN, until) && read_some(bytes)) {
-    }
-    return bytes.empty();
-  }
-
-  static constexpr int poll_milliseconds = 50;
-
- private:
-  int descriptor_;
-};
-
 class rendezvous {
  public:
   using clock = timed_socket::clock;
 
-  //! Rank 0 listens at `address`, which is "host:port", and the other ranks connect to it. Throws
-  //! argument_error for an unusable address, and peer_error if rank 0 is not there in time.
-  rendezvous(caller who, std::string address, std::chrono::milliseconds timeout)
-      : who_(who), address_(std::move(address)), timeout_(timeout), until_(clock::now() + timeout) {
-    auto const colon = address_.rfind(':');
-    expect(colon != std::string::npos && colon > 0 && address_.find('/') == std::string::npos, who_,
-           concat({"the address is '", address_, "', expected host:port"}));
-    host_ = address_.substr(0, colon);
-    if (host_.starts_with('[') && host_.ends_with(']')) host_ = host_.substr(1, host_.size() - 2);
-    port_ = address_.substr(colon + 1);
-    int port = 0;
-    auto const* const end = port_.data() + port_.size();
-    expect(std::from_chars(port_.data(), end, port).ptr == end && port > 0 && port < 65536, who_,
-           concat({"the port of '", address_, "' is not a number from 1 to 65535"}));
-    who_.rank == 0 ? listen() : connect();
+  //! Collective. Returns once rank 0 has admitted all ranks at `address`, and closed that port.
+  //! `options` must be completed(). Later calls wait for a rank for `patience`. Throws as the
+  //! constructor of gloo_communicator does.
+  rendezvous(caller who, std::string address, gloo_options const& options,
+             std::chrono::milliseconds patience)
+      : who_(who),
+        secret_(options.secret.value_or("")),
+        job_(options.job.value_or("")),
+        point_(who, std::move(address), !secret_.empty()),
+        timeout_(options.startup_deadline),
+        patience_(patience) {
+    // Whatever this process lacks is reported before it waits for anybody.
+    static_cast<void>(prove(who_, secret_, message_bytes_of(who_.rank)));
+    auto const peers = who_.size - 1;
+    room_for(peers + (who_.rank == 0 ? peers : 1), who_.rank).throw_unless_fine(who_);
+    who_.rank == 0 ? host() : visit();
+    int const on = 1;
+    for (auto const& each : links_)
+      setsockopt(each.get(), IPPROTO_TCP, TCP_NODELAY, &on, sizeof(on));
   }
 
-  //! Returns this rank's IP address on the route between it and rank 0.
-  [[nodiscard]] std::string own_host() const { return endpoint::of(socket_.get()).host; }
+  //! Returns this rank's IP address at which the other ranks can reach it.
+  [[nodiscard]] std::string const& own_host() const noexcept { return own_host_; }
 
-  //! Collective, once. `out` has one block of equal size for each rank, and the result one from
-  //! each. Throws argument_error if the ranks' numbers conflict, and peer_error if one is missing.
-  [[nodiscard]] std::vector<std::byte> exchange(std::vector<std::byte> const& out) {
-    return who_.rank == 0 ? relay(out) : ask(out);
+  //! Collective. `out` has one block of equal size for each rank, and the result one from each.
+  [[nodiscard]] std::vector<std::byte> exchange(std::vector<std::byte> const& out) const {
+    std::vector<std::byte> in(out.size());
+    if (who_.rank != 0) {
+      ask(out).throw_unless_fine(who_);
+      if (!links_[0].read(in, clock::now() + patience_)) loss_of(0).throw_unless_fine(who_);
+      return in;
+    }
+    auto const block = out.size() / at(who_.size);
+    std::vector<std::byte> all(out.size() * at(who_.size));
+    std::ranges::copy(out, all.begin());
+    announce(collect(all)).throw_unless_fine(who_);
+    auto const until = clock::now() + patience_;
+    for (auto to = at(who_.size); to-- > 0;) {
+      for (std::size_t from = 0; from < at(who_.size); ++from)
+        std::copy_n(&all[from * out.size() + to * block], block, &in[from * block]);
+      // A rank that is gone by now is named in the next call.
+      if (to > 0) static_cast<void>(links_[to].write(in, until));
+    }
+    return in;
+  }
+
+  //! Collective. Returns the worst of all ranks' verdicts.
+  [[nodiscard]] gloo_verdict agree(gloo_verdict const& own) const {
+    if (who_.rank != 0) return ask(message_bytes_of(own));
+    std::vector all(at(who_.size), own);
+    auto worst = collect(std::as_writable_bytes(std::span(all)));
+    if (worst.is_fine()) std::ranges::for_each(all, [&](auto const& v) { worst.keep_worse(v); });
+    return announce(worst);
   }
 
  private:
-  struct greeting {
-    static constexpr std::uint64_t this_protocol = 0x73636170'65676c01;
-    std::uint64_t protocol = this_protocol;
-    int rank = 0, size = 0;
-  };
-  struct verdict {
-    enum : int { accepted, refused, missing } kind = accepted;
-    int peer = -1;
-    std::array<char, 248> text = {};
-  };
-  //! A connection to rank 0. `rest` is what has yet to arrive of `hello`, and then of `blocks`.
-  struct guest {
-    timed_socket socket;
-    greeting hello = {};
-    std::vector<std::byte> blocks = {};
-    std::span<std::byte> rest = bytes_of(hello);
+  //! Rank 0 may have begun to wait later than another rank, and only it knows who is missing. So
+  //! the others wait this much longer.
+  static constexpr std::chrono::seconds answer_timeout{2};
+  //! A rank that has not reached rank 0 after this time says so, and keeps trying.
+  static constexpr std::chrono::seconds quiet_time{10};
 
-    [[nodiscard]] bool is_complete() const noexcept { return !blocks.empty() && rest.empty(); }
-  };
+  // The following functions run on rank 0.
 
-  template <class T>
-  static std::span<std::byte> bytes_of(T& value) noexcept {
-    return std::as_writable_bytes(std::span(&value, 1));
+  void host() {
+    auto listener = point_.listen();
+    own_host_ = endpoint::of(listener.get()).host;
+    door entrance(who_, std::move(listener), secret_, job_);
+    auto const verdict = entrance.admit_all(began_ + timeout_, within_timeout());
+    links_ = entrance.take_guests();
+    // If ranks on other machines have come, all need the address that one of those has reached.
+    for (int r = 1; r < who_.size && (r == 1 || is_loopback(own_host_)); ++r)
+      own_host_ = endpoint::of(links_[at(r)].get()).host;
+    announce(verdict.is_fine() ? gloo_verdict::of(verdict.kind, own_host_) : verdict)
+        .throw_unless_fine(who_);
   }
-  static std::string last_error() { return std::generic_category().message(errno); }
-
-  //! Tries the host's addresses until use(address) succeeds with a new socket_. Returns the last
-  //! error, or nothing on success.
-  template <class Use>
-  std::string try_addresses(Use const& use) {
-    addrinfo hints = {}, *first = nullptr;
-    hints.ai_socktype = SOCK_STREAM;
-    if (int const code = getaddrinfo(host_.c_str(), port_.c_str(), &hints, &first); code != 0)
-      return gai_strerror(code);
-    std::unique_ptr<addrinfo, void (*)(addrinfo*)> const list(first, freeaddrinfo);
-    std::string why;
-    for (auto const* each = first; each != nullptr; each = each->ai_next) {
-      socket_ = timed_socket(socket(each->ai_family, SOCK_STREAM | socket_flags, 0));
-      int const on = 1;
-      if (socket_.get() >= 0 &&
-          setsockopt(socket_.get(), SOL_SOCKET, SO_REUSEADDR, &on, sizeof(on)) == 0 && use(*each))
-        return {};
-      why = last_error();
+  //! Reads each other rank's equal part of `all`.
+  [[nodiscard]] gloo_verdict collect(std::span<std::byte> all) const {
+    auto const part = all.size() / at(who_.size);
+    auto const until = clock::now() + patience_;
+    for (int r = 1; r < who_.size; ++r) {
+      if (!links_[at(r)].read(all.subspan(at(r) * part, part), until)) return loss_of(r);
     }
-    return why;
+    return {};
   }
-  void listen() {
-    auto const why = try_addresses([&](addrinfo const& a) {
-      return bind(socket_.get(), a.ai_addr, a.ai_addrlen) == 0 &&
-             ::listen(socket_.get(), SOMAXCONN) == 0;
-    });
-    expect(why.empty(), who_,
-           concat({"rank 0 cannot listen at ", address_, ": ", why,
-                   "; start one rank 0, with a free port and an address of its machine that all ",
-                   "ranks can reach"}));
-    auto const host = own_host();
-    expect(host != "0.0.0.0" && host != "::", who_,
-           concat({"the other ranks cannot connect to ", host, "; name one address of rank 0"}));
-  }
-  //! It also retries a name that does not resolve, as that of a container that is still starting.
-  void connect() {
-    auto const attempt = [&](addrinfo const& a) {
-      if (::connect(socket_.get(), a.ai_addr, a.ai_addrlen) != 0 && errno != EINPROGRESS)
-        return false;
-      int code = ETIMEDOUT;
-      socklen_t length = sizeof(code);
-      if (socket_.await(POLLOUT, std::min(until_, clock::now() + attempt_timeout)))
-        getsockopt(socket_.get(), SOL_SOCKET, SO_ERROR, &code, &length);
-      // Without a listener, a socket that is given the wanted port connects to itself.
-      sockaddr_storage target = {};
-      std::memcpy(&target, a.ai_addr, a.ai_addrlen);
-      if (code == 0 && endpoint::of(socket_.get()).text() == endpoint::of(target).text())
-        code = ECONNREFUSED;
-      errno = code;
-      return code == 0;
-    };
-    for (auto why = try_addresses(attempt); !why.empty(); why = try_addresses(attempt)) {
-      if (clock::now() >= until_)
-        fail(0, concat({"rank 0 did not listen at ", address_, within_timeout(), ": ", why}));
-      std::this_thread::sleep_for(std::chrono::milliseconds(20));
-    }
-    keep_alive(socket_.get(), timeout_);
-  }
-
-  std::vector<std::byte> ask(std::vector<std::byte> const& out) {
-    greeting hello{.rank = who_.rank, .size = who_.size};
-    verdict answer;
-    std::vector<std::byte> in(out.size());
-    // Rank 0 may have begun to wait later than this rank, and only it knows who is missing.
-    auto const until = until_ + answer_timeout;
-    static_cast<void>(socket_.write(bytes_of(hello), until) && socket_.write(out, until));
-    bool const has_answer = socket_.read(bytes_of(answer), until);
-    if (has_answer) throw_unless_accepted(answer);
-    if (has_answer && socket_.read(in, until)) return in;
-    if (clock::now() < until) fail(0, concat({"rank 0 has closed the connection at ", address_}));
-    fail(-1, concat({"1 or more of the ", who_.size, " ranks did not come", within_timeout(),
-                     ", or another program listens at ", address_}));
-  }
-
-  std::vector<std::byte> relay(std::vector<std::byte> const& out) {
-    std::list<guest> guests;
-    auto answer = admit_all(guests, out.size());
-    socket_ = timed_socket();  // A rank may connect again as soon as it has its answer.
-    auto const block = out.size() / at(who_.size);
-    auto const blocks_for = [&](int rank) {
-      std::vector<std::byte> in(out.size());
-      std::copy_n(&out[at(rank) * block], block, in.data());
-      for (auto const& g : guests)
-        std::copy_n(&g.blocks[at(rank) * block], block, &in[at(g.hello.rank) * block]);
-      return in;
-    };
-    bool const accepted = answer.kind == verdict::accepted;
-    if (accepted) std::erase_if(guests, [](guest const& g) { return !g.is_complete(); });
+  [[nodiscard]] gloo_verdict announce(gloo_verdict const& verdict) const {
     auto const until = clock::now() + answer_timeout;
-    // A rank that is gone by now fails to connect next, which names it.
-    for (auto const& g : guests) {
-      if (g.socket.write(bytes_of(answer), until) && accepted)
-        static_cast<void>(g.socket.write(blocks_for(g.hello.rank), until));
-    }
-    throw_unless_accepted(answer);
-    return blocks_for(0);
-  }
-  verdict admit_all(std::list<guest>& guests, std::size_t bytes) const {
-    for (;;) {
-      std::vector<pollfd> watched{{socket_.get(), POLLIN, 0}};
-      for (auto const& g : guests) watched.push_back({g.socket.get(), POLLIN, 0});
-      poll(watched.data(), watched.size(), timed_socket::poll_milliseconds);
-      for (int s = 0; (s = accept4(socket_.get(), nullptr, nullptr, socket_flags)) >= 0;)
-        guests.emplace_back().socket = timed_socket(s);
-      for (auto g = guests.begin(); g != guests.end();)
-        g = listen_to(*g, bytes) ? std::next(g) : guests.erase(g);
-
-      std::vector<int> missing(at(who_.size - 1));
-      std::ranges::generate(missing, [rank = 0]() mutable { return ++rank; });
-      for (auto const& g : guests) {
-        if (!g.blocks.empty() && g.hello.size != who_.size) {
-          return verdict_of(verdict::refused,
-                            concat({"the size is ", who_.size, " on rank 0 and ", g.hello.size,
-                                    " on rank ", g.hello.rank, "; give all ranks the same"}));
-        }
-        if (g.is_complete() && std::erase(missing, g.hello.rank) == 0) {
-          return verdict_of(verdict::refused,
-                            concat({"two processes have come to ", address_, " as rank ",
-                                    g.hello.rank, "; give each its own number"}));
-        }
-      }
-      if (missing.empty()) return {};
-      if (clock::now() < until_) continue;
-      return verdict_of(verdict::missing,
-                        concat({name_ranks(missing), " did not come", within_timeout()}),
-                        missing[0]);
-    }
-  }
-  //! Reads what a guest has sent. Returns false if it is gone, or is no rank at all.
-  static bool listen_to(guest& g, std::size_t bytes) {
-    if (g.is_complete()) {
-      std::byte extra{};
-      auto rest = bytes_of(extra);
-      return g.socket.read_some(rest);
-    }
-    if (!g.socket.read_some(g.rest)) return false;
-    if (!g.rest.empty() || !g.blocks.empty()) return true;
-    g.rest = g.blocks = std::vector<std::byte>(bytes);
-    return g.hello.protocol == greeting::this_protocol;
+    for (auto const& each : links_)
+      static_cast<void>(each.is_open() && each.write(message_bytes_of(verdict), until));
+    return verdict;
   }
 
-  static verdict verdict_of(decltype(verdict::kind) kind, std::string_view text, int peer = -1) {
-    verdict result{kind, peer};
-    text.copy(result.text.data(), result.text.size() - 1);
-    return result;
+  // The following functions run on the other ranks.
+
+  //! It also retries a name that does not resolve, as that of a container that is still starting.
+  void visit() {
+    auto const until = began_ + timeout_;
+    auto& link = links_.emplace_back();
+    for (bool has_warned = false;; std::this_thread::sleep_for(std::chrono::milliseconds(20))) {
+      link = point_.dial(until);
+      if (link.is_open() && is_admitted(until + answer_timeout)) break;
+      auto const why = link.is_open() ? "no rank 0 answers at that port" : point_.failure();
+      if (clock::now() >= until)
+        fail(0,
+             concat({"rank 0 did not listen at ", point_.address(), within_timeout(), ": ", why}));
+      if (clock::now() >= began_ + quiet_time && !std::exchange(has_warned, true))
+        warn(who_, concat({"still waiting for rank 0 at ", point_.address(), ": ", why}));
+    }
+    keep_alive(link.get(), timeout_);
+    gloo_verdict verdict;
+    if (!link.read(message_bytes_of(verdict), until + answer_timeout)) {
+      if (clock::now() < until + answer_timeout) loss_of(0).throw_unless_fine(who_);
+      fail(-1, concat({"1 or more of the ", who_.size, " ranks did not come", within_timeout()}));
+    }
+    verdict.throw_unless_fine(who_);
+    own_host_ = endpoint::of(link.get()).host;
+    if (is_loopback(own_host_)) own_host_ = verdict.text();  // This is rank 0's machine.
   }
-  void throw_unless_accepted(verdict answer) const {
-    answer.text.back() = 0;
-    if (answer.kind == verdict::refused) who_.fail(answer.text.data());
-    if (answer.kind != verdict::accepted) fail(answer.peer, answer.text.data());
+  //! Returns false if the connection ends first, and throws if this rank is turned away.
+  [[nodiscard]] bool is_admitted(clock::time_point until) const {
+    auto const& link = links_[0];
+    handshake messages;
+    messages.greeting = {
+        .token = new_token(who_),
+        .job = hash_of_text(job_),
+        .waited = std::chrono::floor<std::chrono::milliseconds>(clock::now() - began_).count(),
+        .rank = who_.rank,
+        .size = who_.size};
+    bool const is_challenged = link.write(message_bytes_of(messages.greeting), until) &&
+                               link.read(message_bytes_of(messages.challenge), until);
+    if (messages.challenge.protocol != handshake::this_protocol)
+      fail(0, concat({"another program than rank 0 listens at ", point_.address()}));
+    gloo_verdict verdict;
+    if (!is_challenged ||
+        !link.write(messages.proof_of(handshake::side::guest, who_, secret_), until) ||
+        !link.read(message_bytes_of(verdict), until))
+      return false;
+    verdict.throw_unless_fine(who_);
+    secret_proof proof = {};
+    if (!link.read(proof, until)) return false;
+    if (proof != messages.proof_of(handshake::side::host, who_, secret_))
+      fail(0, concat({"the program at ", point_.address(), " does not know the job's secret"}));
+    return true;
+  }
+  [[nodiscard]] gloo_verdict ask(std::span<std::byte const> message) const {
+    auto const until = clock::now() + patience_ + answer_timeout;
+    // Rank 0's verdict is readable even if it has left since.
+    static_cast<void>(links_[0].write(message, until));
+    gloo_verdict verdict;
+    return links_[0].read(message_bytes_of(verdict), until) ? verdict : loss_of(0);
+  }
+
+  [[nodiscard]] gloo_verdict loss_of(int peer) const {
+    return gloo_verdict::of(gloo_verdict::kinds::lost,
+                            concat({"rank ", peer, " has closed the connection at ",
+                                    point_.address(), ", or no longer answers"}),
+                            peer);
   }
   [[nodiscard]] std::string within_timeout() const {
     return concat({" within ", timeout_.count(), " ms"});
@@ -308,14 +203,25 @@ class rendezvous {
     throw peer_error(std::string(who_.operation), text, peer, who_.rank, who_.size);
   }
 
-  static constexpr int socket_flags = SOCK_NONBLOCK | SOCK_CLOEXEC;
-  static constexpr std::chrono::seconds attempt_timeout{5}, answer_timeout{2};
-
   caller who_;
-  std::string address_, host_, port_;
-  std::chrono::milliseconds timeout_;
-  clock::time_point until_;
-  timed_socket socket_;
+  std::string secret_, job_, own_host_;
+  meeting_point point_;
+  std::chrono::milliseconds timeout_, patience_;
+  clock::time_point began_ = clock::now();
+  std::vector<timed_socket> links_;  // They are indexed by the rank at their other end.
 };
+
+//! Collective. Gives the ranks that meet at `address` one connection to each other.
+[[nodiscard]] inline gloo_mesh first_mesh(caller who, std::string address,
+                                          gloo_options const& options) {
+  // A rank reports on an attempt once its connections and then their tokens have timed out.
+  auto const patience = std::max(options.deadline, 3 * connect_timeout(options, who.size));
+  rendezvous const meeting(who, std::move(address), options, patience);
+  introducer group{who, std::vector<int>(at(who.size)),
+                   [&](auto const& out, auto) { return meeting.exchange(out); },
+                   [&](auto const& own) { return meeting.agree(own); }};
+  std::iota(group.members.begin(), group.members.end(), 0);
+  return connect_mesh({who, meeting.own_host(), std::vector(at(who.size), 1)}, options, group);
+}
 
 }  // namespace scape::detail

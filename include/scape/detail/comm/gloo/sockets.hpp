@@ -5,11 +5,12 @@
 //! Finds the sockets that Gloo has opened, and tunes them for a long link. It needs Linux, and
 //! changes no setting of the system.
 
-#include <netdb.h>
+#include <fcntl.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <pthread.h>
 #include <sys/socket.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <array>
@@ -17,9 +18,8 @@
 #include <charconv>
 #include <chrono>
 #include <csignal>
+#include <cstddef>
 #include <cstdint>
-#include <cstdlib>
-#include <cstring>
 #include <filesystem>
 #include <map>
 #include <string>
@@ -27,47 +27,46 @@
 #include <system_error>
 #include <thread>
 #include <utility>
+#include <vector>
 
 #include <scape/detail/base/warning.hpp>
+#include <scape/detail/comm/gloo/addresses.hpp>
+#include <scape/detail/comm/gloo/options.hpp>
+#include <scape/detail/comm/gloo/timed_socket.hpp>
+#include <scape/detail/comm/gloo/verdict.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
 
-//! A link with a shorter round trip is within a data centre, where one connection fills it.
+//! A link with a shorter round trip is within a data centre, where TCP's defaults suffice.
 inline constexpr std::chrono::microseconds long_round_trip{1000};
 
-//! An IP address and a port, as numbers in text.
-struct endpoint {
-  std::string host, port;
+//! Returns the open descriptors of this process.
+[[nodiscard]] inline std::vector<int> open_descriptors() {
+  std::vector<int> found;
+  std::error_code ignored;
+  for (auto const& entry : std::filesystem::directory_iterator("/proc/self/fd", ignored)) {
+    auto const name = entry.path().filename().string();
+    std::from_chars(name.data(), name.data() + name.size(), found.emplace_back(-1));
+  }
+  return found;
+}
 
-  //! Returns empty strings for anything but an IP address.
-  [[nodiscard]] static endpoint of(sockaddr_storage const& address) {
-    std::array<char, NI_MAXHOST> host = {};
-    std::array<char, NI_MAXSERV> port = {};
-    if (address.ss_family == AF_INET || address.ss_family == AF_INET6) {
-      getnameinfo(reinterpret_cast<sockaddr const*>(&address), sizeof(address), host.data(),
-                  host.size(), port.data(), port.size(), NI_NUMERICHOST | NI_NUMERICSERV);
-    }
-    return {host.data(), port.data()};
+//! Returns this process's socket that listens at `where`, or -1.
+[[nodiscard]] inline int listener_at(endpoint const& where) {
+  for (int const socket : open_descriptors()) {
+    int listens = 0;
+    socklen_t length = sizeof(listens);
+    getsockopt(socket, SOL_SOCKET, SO_ACCEPTCONN, &listens, &length);
+    if (listens != 0 && endpoint::of(socket).text() == where.text()) return socket;
   }
-  //! Returns the local end of a socket.
-  [[nodiscard]] static endpoint of(int socket) {
-    sockaddr_storage address = {};
-    socklen_t length = sizeof(address);
-    getsockname(socket, reinterpret_cast<sockaddr*>(&address), &length);
-    return of(address);
-  }
-  [[nodiscard]] std::string text() const { return host + ':' + port; }
-};
+  return -1;
+}
 
 //! Returns this process's connected TCP sockets by their local end.
 [[nodiscard]] inline std::multimap<std::string, int> connected_sockets() {
   std::multimap<std::string, int> found;
-  std::error_code ignored;
-  for (auto const& entry : std::filesystem::directory_iterator("/proc/self/fd", ignored)) {
-    auto const name = entry.path().filename().string();
-    int socket = -1;
-    std::from_chars(name.data(), name.data() + name.size(), socket);
+  for (int const socket : open_descriptors()) {
     tcp_info info = {};
     socklen_t length = sizeof(info);
     if (getsockopt(socket, IPPROTO_TCP, TCP_INFO, &info, &length) == 0 &&
@@ -77,20 +76,73 @@ struct endpoint {
   return found;
 }
 
-//! Returns the round trip that TCP has measured, which for a new connection is its handshake's.
+//! Remembers a socket that its owner may close at any time, after which its number may be reused.
+class foreign_socket {
+ public:
+  explicit foreign_socket(int descriptor = -1) noexcept
+      : descriptor_(descriptor), cookie_(cookie_of(descriptor)) {}
+
+  //! Returns another descriptor of the socket, or a closed one if its owner has closed it.
+  [[nodiscard]] timed_socket duplicate() const noexcept {
+    if (cookie_ == 0 || cookie_of(descriptor_) != cookie_) return timed_socket();
+    int const copy = fcntl(descriptor_, F_DUPFD_CLOEXEC, 0);
+    if (cookie_of(copy) == cookie_) return timed_socket(copy);
+    if (copy >= 0) close(copy);
+    return timed_socket();
+  }
+
+ private:
+  //! Linux never gives two sockets the same cookie, and none has 0.
+  static std::uint64_t cookie_of(int socket) noexcept {
+    std::uint64_t cookie = 0;
+    socklen_t length = sizeof(cookie);
+    getsockopt(socket, SOL_SOCKET, SO_COOKIE, &cookie, &length);
+    return cookie;
+  }
+
+  int descriptor_;
+  std::uint64_t cookie_;
+};
+
+//! Gloo's device, its look-ups and its listener take up to so many descriptors.
+inline constexpr int spare_descriptors = 8;
+
+//! Returns how many more descriptors this process may open, but at most `wanted`.
+[[nodiscard]] inline int free_descriptors(int wanted) noexcept {
+  auto const limit = sysconf(_SC_OPEN_MAX);
+  int found = 0;
+  for (int i = 0; i < limit && found < wanted; ++i) found += fcntl(i, F_GETFD) < 0 ? 1 : 0;
+  return found;
+}
+
+//! Tells whether this process, which is rank `rank`, can open so many connections. It must be asked
+//! first, since Gloo ends the process if it cannot accept one.
+[[nodiscard]] inline gloo_verdict room_for(int connections, int rank) {
+  auto const wanted = connections + spare_descriptors, found = free_descriptors(wanted);
+  if (found == wanted) return {};
+  return gloo_verdict::of(
+      gloo_verdict::kinds::exhausted,
+      concat({"rank ", rank, " needs ", wanted, " more file descriptors, but its limit of ",
+              sysconf(_SC_OPEN_MAX), " open files leaves ", found, "; raise it with ulimit -n"}),
+      rank);
+}
+
+//! Returns the shortest round trip that TCP has measured on a connection.
 [[nodiscard]] inline std::chrono::microseconds round_trip_of(int socket) noexcept {
-  tcp_info info = {};
+  // The C library's tcp_info ends before the kernel's tcpi_min_rtt, so both are read as words.
+  constexpr std::size_t smoothed = offsetof(tcp_info, tcpi_rtt) / 4, shortest = 37;
+  std::array<std::uint32_t, shortest + 1> info = {};
+  info[shortest] = ~0U;
   socklen_t length = sizeof(info);
-  getsockopt(socket, IPPROTO_TCP, TCP_INFO, &info, &length);
-  return std::chrono::microseconds(info.tcpi_rtt);
+  getsockopt(socket, IPPROTO_TCP, TCP_INFO, info.data(), &length);
+  return std::chrono::microseconds(std::min(info[smoothed], info[shortest]));
 }
 
 //! Returns the shortest round trip at which a connection should use BBR. Throws argument_error if
 //! the environment variable SCAPE_BBR is invalid.
 [[nodiscard]] inline std::chrono::microseconds bbr_from(caller who) {
-  auto const* const given = std::getenv("SCAPE_BBR");
-  std::string_view const value = given == nullptr || *given == 0 ? "auto" : given;
-  if (value == "auto") return long_round_trip;
+  auto const value = environment_variable("SCAPE_BBR");
+  if (value.empty() || value == "auto") return long_round_trip;
   expect(value == "0" || value == "1", who,
          concat({"the environment variable SCAPE_BBR is '", value, "', expected 0, 1 or auto"}));
   return value == "1" ? std::chrono::microseconds::zero() : std::chrono::microseconds::max();

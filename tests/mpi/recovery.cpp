@@ -7,6 +7,8 @@
 //                                       before its MPI_Isend of that number
 //     unrecovered                       fails again after a recovery
 //     stuck                             recovers without a rank that never calls MPI_Finalize
+//     late, stopped                     recovers without a rank that exits long before the others,
+//                                       after it has slept or was stopped beyond their timeout
 
 #include <malloc.h>
 #include <mpi.h>
@@ -229,6 +231,28 @@ void fail_and_recover(std::vector<int> const& lost) {
   static_cast<void>(scape::gather(scape::host_context{}, comm, 0));
 }
 
+//! Rank 1 misses the timeout, and then ends without having recovered.
+void leave_out_late_rank(bool is_stopped) {
+  auto const gather_thrice = [](scape::mpi_communicator& comm) {
+    for (int i = 0; i < 3; ++i) static_cast<void>(scape::gather(scape::host_context{}, comm, 0));
+  };
+  {
+    auto comm = connect();
+    auto const processes = scape::gather(scape::host_context{}, comm, ::getpid());
+    if (world_rank() == 1 && !is_stopped) std::this_thread::sleep_for(timeout + 2s);
+    if (world_rank() != 1 && is_stopped) {
+      std::this_thread::sleep_for(500ms);  // Rank 1 is in its wait by then.
+      ::kill(processes[1], SIGSTOP);
+    }
+    expect_peer_error([&] { gather_thrice(comm); });
+    if (world_rank() == 1) return;
+    ::kill(processes[1], SIGCONT);
+  }
+  auto comm = connect({1});
+  std::this_thread::sleep_for(3s);
+  gather_thrice(comm);
+}
+
 int run(int argc, char** argv) {
   scape::mpi_environment const mpi(argc, argv, MPI_THREAD_MULTIPLE);
   try {
@@ -238,6 +262,8 @@ int run(int argc, char** argv) {
       regroup_ten_times(number(1));
     } else if (words[0] == "killed") {
       survive_two_kills(number(1), number(2), number(3));
+    } else if (words[0] == "late" || words[0] == "stopped") {
+      leave_out_late_rank(words[0] == "stopped");
     } else if (words[0] == "stuck") {
       fail_and_recover({1});
     } else {

@@ -17,7 +17,7 @@ printf '%s\nexit code %s\n' "$output" "$code"
 orderly=$(printf '%s\n' "$output" | grep -c 'exits in order')
 
 case $mode in
-  regroups) [ "$code" -eq 0 ] && [ "$orderly" -eq 3 ] ;;
+  regroups | late | stopped) [ "$code" -eq 0 ] && [ "$orderly" -eq 3 ] ;;
   killed) [ "$code" -eq 0 ] && [ "$orderly" -eq 2 ] ;;
   unrecovered) [ "$code" -eq 1 ] && [ "$orderly" -eq 0 ] ;;
   stuck) [ "$orderly" -eq 2 ] && printf '%s\n' "$output" | grep -q 'MPI_Finalize timed out' ;;

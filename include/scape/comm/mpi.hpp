@@ -57,6 +57,9 @@ namespace scape {
 //! some processes, MPI_Finalize may hang. It then runs at the program's exit, and gets the
 //! communicator's timeout plus 5 s. Without glibc it runs at once, and a timeout exits with code 1.
 //!
+//! A rank for which the others' timeout has expired does not call MPI_Abort, since they may have
+//! recovered without it. It waits in MPI_Finalize, with no timeout, until they finish or abort.
+//!
 //! In a job of several processes, it catches an unhandled SIGPIPE, which a killed peer can cause.
 class mpi_environment {
  public:
@@ -81,8 +84,14 @@ class mpi_environment {
     if (detail::mpi_finalized()) return;
     if (std::uncaught_exceptions() > exceptions_ || !detail::mpi_recovery::is_complete()) {
       std::fflush(nullptr);
-      std::this_thread::sleep_for(std::chrono::seconds(1));  // the others may have more to tell
-      MPI_Abort(MPI_COMM_WORLD, 1);
+      // The others may have more to tell.
+      auto const until = std::chrono::steady_clock::now() + std::chrono::seconds(1);
+      detail::mpi_cleanup::flush(std::chrono::seconds(1));
+      std::this_thread::sleep_until(until);
+      if (!detail::mpi_recovery::may_be_left_out()) MPI_Abort(MPI_COMM_WORLD, 1);
+      std::fputs("scape: this rank was late, and waits for the others to end\n", stderr);
+      MPI_Finalize();
+      return;
     }
     detail::mpi_cleanup::flush(std::chrono::milliseconds(200));
     detail::mpi_recovery::finalize();

@@ -216,6 +216,8 @@ class mpi_engine {
 
  private:
   using clock = std::chrono::steady_clock;
+  //! A rank that has given up listens to its peers for at least this long.
+  static constexpr std::chrono::milliseconds shortest_grace{500};
 
   //! For starting an operation.
   [[nodiscard]] std::unique_lock<std::recursive_mutex> take_turn() {
@@ -352,8 +354,16 @@ class mpi_engine {
       fail({rank(), "rank " + std::to_string(rank()) + " waits without having started " +
                         describe_awaited(operation, rank())});
     }
-    auto const until = clock::now() + deadline_;
-    for (mpi_backoff pause; !advance(operation, clock::now() >= until, ctx); pause()) {
+    auto until = clock::now() + deadline_;
+    bool was_stopped = false;
+    auto const is_late = [&] {
+      auto const now = clock::now();
+      // A process that was stopped beyond its timeout first reads what has arrived meanwhile.
+      if (now > until + shortest_grace && !std::exchange(was_stopped, true))
+        until = now + shortest_grace;
+      return now >= until;
+    };
+    for (mpi_backoff pause; !advance(operation, is_late(), ctx); pause()) {
       if (has_failed()) return false;
     }
     return true;
@@ -378,7 +388,7 @@ class mpi_engine {
     if (operation.code != MPI_SUCCESS) {
       fail(mpi_text(operation.code) + " in " + detail::describe(operation), operation.code);
     } else if (late || (roll_->listen() && (roll_->broken() || roll_->deserter(operation) >= 0))) {
-      give_up(operation);
+      give_up(operation, /*is_first=*/late && !roll_->broken());
     }
     return false;
   }
@@ -402,14 +412,15 @@ class mpi_engine {
   }
 
   //! Tells the peers that this rank waits no longer, hears what they have to say, and draws the
-  //! conclusion.
-  void give_up(mpi_operation& operation) {
+  //! conclusion. `is_first` says that its timeout has expired before it heard of any failure.
+  void give_up(mpi_operation& operation, bool is_first) {
     compare();
     auto missing = operation.missing();
     if (failure_ || missing.empty()) return;  // it may have become complete just now
-    roll_->tell(mpi_ending::gave_up, missing[0], detail::describe(operation));
-    auto const grace = std::clamp<std::chrono::milliseconds>(
-        deadline_, std::chrono::milliseconds(500), std::chrono::milliseconds(1500));
+    roll_->tell(mpi_ending::gave_up, missing[0], detail::describe(operation),
+                is_first ? missing : std::vector<int>());
+    auto const grace = std::clamp<std::chrono::milliseconds>(deadline_, shortest_grace,
+                                                             std::chrono::milliseconds(1500));
     auto const until = clock::now() + grace;
     while (roll_->listen(), !roll_->complete() && roll_->first(mpi_ending::failed) < 0 &&
                                 roll_->deserter(operation) < 0 && clock::now() < until) {

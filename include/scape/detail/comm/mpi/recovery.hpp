@@ -68,9 +68,15 @@ class mpi_recovery {
     std::lock_guard const lock(state_mutex);
     if (failures < recovered) return;
     recovered = failures;
+    if (recovered == mpi_failures) was_late = false;
     last_timeout = timeout;
     if (ranks >= world) recovered_by_all = failures;
   }
+
+  //! Notes that other processes have given up waiting for this one, and may go on without it.
+  static void note_lateness() noexcept { was_late = true; }
+  //! Returns whether that has happened since this process last recovered.
+  [[nodiscard]] static bool may_be_left_out() noexcept { return was_late; }
 
   [[nodiscard]] static bool is_complete() noexcept {
     std::lock_guard const lock(state_mutex);
@@ -98,6 +104,7 @@ class mpi_recovery {
 
   static void finalize_or_exit(int code) noexcept {
     if (mpi_finalized()) return;
+    std::fflush(nullptr);  // The launcher may end this process once a late one has exited.
     bool is_finalized = false;
     std::condition_variable changed;
     std::thread watchdog([&] {
@@ -117,6 +124,7 @@ class mpi_recovery {
     watchdog.join();
   }
 
+  static inline std::atomic<bool> was_late = false;
   static inline std::mutex state_mutex;
   static inline std::int64_t recovered = 0, recovered_by_all = 0;
   static inline std::chrono::milliseconds last_timeout{};

@@ -11,12 +11,14 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
+#include <span>
 #include <string>
 #include <string_view>
 #include <type_traits>
 #include <vector>
 
 #include <scape/detail/comm/mpi/operation.hpp>
+#include <scape/detail/comm/mpi/recovery.hpp>
 
 namespace scape::detail {
 
@@ -33,6 +35,7 @@ struct mpi_notice {
   std::array<char, 320> text{};       //!< what happened, or what it waited for
   std::int64_t started = 0;           //!< collective operations
   std::int64_t sends = 0, recvs = 0;  //!< messages started with the rank that gets the notice
+  bool is_late = false;               //!< The sender's timeout expired while it awaited that rank.
 };
 static_assert(std::is_trivially_copyable_v<mpi_notice>);
 
@@ -56,9 +59,12 @@ class mpi_roll_call {
     return message.is_send() ? told.sends : told.recvs;
   }
 
-  //! Starts to tell every peer how this rank ended. Only the first time.
-  void tell(mpi_ending ending, int peer, std::string_view text) {
+  //! Starts to tell every peer how this rank ended. Only the first time. If its timeout has ended
+  //! the communicator, `late` has the ranks that it awaited.
+  void tell(mpi_ending ending, int peer, std::string_view text, std::span<int const> late = {}) {
     if (!silent(rank_)) return;
+    has_timed_out_ = !late.empty();
+    for (int const r : late) told_[static_cast<std::size_t>(r)].is_late = true;
     sends_.assign(heard_.size(), MPI_REQUEST_NULL);
     for (int r = 0; r < size(); ++r) {
       auto& told = told_[static_cast<std::size_t>(r)];
@@ -90,6 +96,8 @@ class mpi_roll_call {
       MPI_Recv(&heard_[static_cast<std::size_t>(status.MPI_SOURCE)], sizeof(mpi_notice), MPI_BYTE,
                status.MPI_SOURCE, mpi_wire::notice_tag, comm_, MPI_STATUS_IGNORE);
       any_ = true;
+      // Of ranks that have waited for each other, the first to time out was not late.
+      if (at(status.MPI_SOURCE).is_late && !has_timed_out_) mpi_recovery::note_lateness();
     }
     return any_;
   }
@@ -170,7 +178,7 @@ class mpi_roll_call {
 
   MPI_Comm comm_;
   int rank_;
-  bool any_ = false;
+  bool any_ = false, has_timed_out_ = false;
   std::vector<mpi_notice> heard_;  // by rank, the own one among them
   std::vector<mpi_notice> told_;   // by rank
   std::int64_t started_ = 0;

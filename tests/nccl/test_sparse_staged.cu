@@ -185,6 +185,33 @@ TEST_CASE("the device is idle while a message is held back, but not over NCCL") 
   if (has_devices(2)) CHECK_FALSE(is_idle_beside_a_late_peer<nccl_backend>(2s));
 }
 
+TEST_CASE("an operation that outgrows the pinned memory keeps the guard's timeout") {
+  staged_backend::ranks(1, [](staged_comm& comm) {
+    auto const check = [](detail::caller who, std::chrono::steady_clock::duration waited) {
+      if (waited > 100ms) throw peer_error(std::string(who.operation), "it is stuck", 0, 0, 1);
+    };
+    detail::hints<staged_comm>::watch(comm, {check, [](auto const&) {}, /*is_same_level=*/true});
+    comm.reserve_pinned(16);
+    std::int64_t const counts[] = {4096};
+    device_array<std::byte> block(counts[0]);
+    cuda_stream const stream;
+    cuda_context const ctx{stream.get()};
+    // The host function stands for an NCCL kernel whose peer is dead. It gives up in the end.
+    enum phase : std::uint8_t { stuck, released, given_up };
+    std::atomic<phase> state = stuck;
+    auto const hold = [](void* given) {
+      auto& own = *static_cast<std::atomic<phase>*>(given);
+      for (int i = 0; i < 3000 && own == stuck; ++i) std::this_thread::sleep_for(10ms);
+      own = given_up;
+    };
+    REQUIRE(cudaLaunchHostFunc(stream.get(), hold, &state) == cudaSuccess);
+    auto const gather = [&] { comm.all_gather(ctx, block.view(), block.span(), counts).wait(ctx); };
+    CHECK(raises<peer_error>(gather, {"it is stuck"}));
+    CHECK(state.exchange(released) == stuck);
+    stream.synchronize();
+  });
+}
+
 TEST_CASE("a step through the host refuses to be captured") {
   staged_backend::ranks(1, [](auto& comm) {
     device_trainer<staged_comm> r(comm, damping::matrix_layout(1), {.ramp_steps = 0});

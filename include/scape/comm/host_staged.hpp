@@ -95,6 +95,7 @@ class host_staged_communicator {
   void synchronize(cuda_context const& ctx) { own().synchronize(ctx.stream); }
 
   //! The pinned memory in use: the larger of what was reserved and of the largest operation so far.
+  //! In a hierarchy with NCCL, an operation adds a quarter, and outgrown memory stays allocated.
   [[nodiscard]] std::size_t pinned_bytes() const { return own().pinned_bytes(); }
   //! Raises pinned_bytes() to `bytes`, after the operations in flight have ended. Operations travel
   //! concurrently while they fit into that memory together, and otherwise in turn. An optimizer

@@ -80,8 +80,8 @@ class staging_engine {
     announce([&] { stopping_ = true; });
     thread_.join();
     // After a failure MPI may still access the messages, so their memory is leaked.
-    if (is_held_by_mpi(pinned_->bytes())) [[maybe_unused]]
-      auto const* const leaked = pinned_.release();
+    if (is_held_by_mpi(pinned_)) [[maybe_unused]]
+      auto const* const leaked = allocations_.back().release();
   }
 
   [[nodiscard]] caller name(std::string_view call) const noexcept { return {call, rank_, size_}; }
@@ -209,13 +209,23 @@ class staging_engine {
   [[nodiscard]] operation& entry(ticket number) noexcept {
     return queue_[at(number) % most_queued];
   }
-  [[nodiscard]] std::size_t capacity() const noexcept { return pinned_->bytes().size(); }
+  [[nodiscard]] std::size_t capacity() const noexcept { return pinned_.size(); }
   //! Needs the mutex, and no operation may be in flight.
+  //!
+  //! Freeing pinned memory waits for all kernels without a timeout, and so does the constructor of
+  //! a pinned_buffer. Beside NCCL's kernels, which may wait for a dead rank, it therefore keeps the
+  //! old memory until the destructor.
   void grow(std::size_t bytes) {
     known_to_mpi_ = guarded_memory();
-    *pinned_ = pinned_buffer(0);  // frees the old memory first
-    *pinned_ = pinned_buffer(bytes);
-    known_to_mpi_ = guarded_memory(pinned_->bytes());
+    pinned_ = {};
+    if (!guard_) allocations_.clear();
+    auto& added = allocations_.emplace_back(nullptr, cudaFreeHost);
+    void* data = nullptr;
+    check_cuda(cudaHostAlloc(&data, bytes, cudaHostAllocDefault), name("host_staged_communicator"),
+               "cudaHostAlloc");
+    added.reset(data);
+    pinned_ = {static_cast<std::byte*>(data), bytes};
+    known_to_mpi_ = guarded_memory(pinned_);
   }
   template <class F>
   void announce(F const& change) {
@@ -306,7 +316,9 @@ class staging_engine {
     bool const is_idle = started_ == ended_, is_awaited = awaited_ > ended_;
     if (is_idle) used_ = 0;
     bool const has_next = started_ < queued_;
-    if (has_next && is_idle && entry(started_).bytes() > capacity()) grow(entry(started_).bytes());
+    // Where old memory is kept, a margin keeps slightly larger operations from adding more.
+    if (auto const bytes = has_next && is_idle ? entry(started_).bytes() : 0; bytes > capacity())
+      grow(guard_ ? bytes + bytes / 4 : bytes);
     bool const next_fits = has_next && used_ + entry(started_).bytes() <= capacity();
     guard.unlock();
 
@@ -344,7 +356,7 @@ class staging_engine {
       op.handle = host_->all_gather(host_context(), own, std::span(greetings_), counts(ones_));
       return;
     }
-    auto const memory = pinned_->bytes().subspan(used_, op.bytes());
+    auto const memory = pinned_.subspan(used_, op.bytes());
     used_ += memory.size();
     op.incoming = memory.last(op.incoming_bytes());
     auto const out = op.gathers ? op.incoming.subspan(op.recv.before.size(), op.recv.own.size())
@@ -387,7 +399,8 @@ class staging_engine {
   comm_lock* lock_ = &own_lock_;  // the host communicator's, if it has one
   cuda_stream copies_;
   // Operations take consecutive parts of this memory, which is reused once none is in flight.
-  std::unique_ptr<pinned_buffer> pinned_ = std::make_unique<pinned_buffer>(0);
+  std::span<std::byte> pinned_;
+  std::vector<std::unique_ptr<void, cudaError_t (*)(void*)>> allocations_;  // It is the last one.
   guarded_memory known_to_mpi_;
   std::size_t used_ = 0;
   std::array<operation, most_queued> queue_;

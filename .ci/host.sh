@@ -17,7 +17,7 @@ fast_linker() {
 tools() {
   sh cmake/bootstrap.sh install g++ cmake ninja-build clang clang-format clang-tidy doxygen lld \
     pkg-config doctest-dev libbenchmark-dev libcli11-dev libeigen3-dev libfmt-dev libgloo-dev \
-    libopenmpi-dev openmpi-bin libmpich-dev mpich python3-venv shellcheck
+    libopenmpi-dev openmpi-bin libmpich-dev mpich iproute2 python3-venv shellcheck
   if sh cmake/bootstrap.sh install clang-tidy-22; then return; fi
   [ -z "$(apt-cache pkgnames clang-tidy-22)" ] || return 1
   skip 'needs clang-tidy-22 to lint CUDA files, and apt does not offer it'

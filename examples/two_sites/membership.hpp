@@ -7,6 +7,9 @@
 //!
 //! Site 0 is the primary: it starts alone, and goes on alone if contact is lost. Site 1 knocks at
 //! its door, and exits if contact is lost. So a split network never leaves two trainings.
+//!
+//! The door is open only while site 1 is absent. Off loopback, all ranks need the same
+//! SCAPE_SECRET.
 
 #include <algorithm>
 #include <atomic>
@@ -52,12 +55,11 @@ struct arguments {
 class membership {
  public:
   explicit membership(arguments given) : given_(std::move(given)), sites_(is_primary() ? 1 : 2) {
-    if (given_.local_rank != 0) return;
     if (is_primary()) {
-      door_ = std::jthread([this](std::stop_token const& stop) { watch_door(stop); });
+      open_door();
       return;
     }
-    for (auto const until = clock::now() + patience; !meet_at_door(1);) {
+    for (auto const until = clock::now() + patience; !meet_at_door();) {
       if (clock::now() > until) throw std::runtime_error("the primary site does not answer");
     }
   }
@@ -86,6 +88,7 @@ class membership {
     if (!is_primary() || sites_ == 1) throw;
     if (given_.local_rank == 0) std::printf("%s\n", why.what());
     go_on_alone(false);
+    open_door();
   }
   //! Call it after the last step. The other site may have been lost so late that only some ranks
   //! have noticed. It then returns false, and this rank must go on with them.
@@ -109,17 +112,32 @@ class membership {
     auto site = connect();
     return std::ranges::min(scape::gather({}, site, has_ended ? 1 : 0)) == 1;
   }
-  [[nodiscard]] bool meet_at_door(int rank) const try {
-    scape::gloo_communicator const both(
-        address(0), rank, 2, {.startup_deadline = std::chrono::seconds(1), .connections = 1});
+  //! Returns true if the primary site's first rank and all ranks of site 1 have met. So training
+  //! never waits for a site that is incomplete, or that lacks the secret.
+  [[nodiscard]] bool meet_at_door() const try {
+    scape::gloo_communicator const all(
+        address(0), is_primary() ? 0 : 1 + given_.local_rank, 1 + per_site,
+        {.startup_deadline = std::chrono::seconds(2), .connections = 1});
     return true;
   } catch (scape::peer_error const&) {
     return false;
   }
-  void watch_door(std::stop_token const& stop) try {
-    while (!stop.stop_requested()) knocks_ += meet_at_door(0) ? 1 : 0;
-  } catch (std::exception const& e) {
-    std::fprintf(stderr, "no site can join: %s\n", e.what());
+  //! Listens until site 1 has knocked.
+  void open_door() {
+    if (given_.local_rank != 0) return;
+    door_ = std::jthread([this](std::stop_token const& stop) {
+      for (std::string last_error; !stop.stop_requested();) {
+        try {
+          if (!meet_at_door()) continue;
+          knocks_ = 1;
+          return;
+        } catch (std::exception const& e) {
+          if (std::exchange(last_error, e.what()) != e.what())
+            std::fprintf(stderr, "site 1 cannot join: %s\n", e.what());
+          std::this_thread::sleep_for(std::chrono::seconds(1));
+        }
+      }
+    });
   }
 
   arguments given_;

@@ -58,6 +58,8 @@ int main(int argc, char** argv) try {
       goes_on = end_step(now->opt, net, checkpoints) || !members.agree_on_end(now->hosts);
     } catch (scape::peer_error const& e) {
       members.lose_other_site(now ? &now->hosts : nullptr, e);
+    } catch (scape::argument_error const& e) {  // Site 1 may have come with another model.
+      members.lose_other_site(now ? &now->hosts : nullptr, e);
     }
   }
 } catch (std::exception const& e) {

@@ -16,4 +16,7 @@ if(TARGET two_sites)
   add_dependencies(gloo_tests two_sites)
   scape_register_test(two_sites gloo 300 sh ${PROJECT_SOURCE_DIR}/examples/two_sites/run.sh
                       $<TARGET_FILE:two_sites> 150)
+  scape_register_test(two_hosts gloo 120 sh ${CMAKE_CURRENT_SOURCE_DIR}/two_hosts.sh
+                      $<TARGET_FILE:two_sites>)
+  set_tests_properties(two_hosts PROPERTIES SKIP_RETURN_CODE 77)
 endif()

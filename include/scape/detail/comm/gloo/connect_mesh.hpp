@@ -201,9 +201,12 @@ class mesh_attempt {
           if (is_real(c)) connect(c);
         } catch (std::exception const& e) {
           // After a quick failure, the other peers still wait for their connections.
-          bool const is_timeout = clock::now() - began > timeout_ * 9 / 10;
-          note_failure(is_timeout ? kinds::lost : kinds::disturbed, c, gloo_text(e));
-          if (is_timeout) next = connections_.size();
+          if (clock::now() - began < timeout_ * 9 / 10) {
+            note_failure(kinds::disturbed, c, gloo_text(e));
+            continue;
+          }
+          note_failure(kinds::lost, c, concat({"no answer within ", timeout_.count(), " ms"}));
+          next = connections_.size();
         }
       }
     });

@@ -194,8 +194,8 @@ TEST_CASE("an operation that outgrows the pinned memory keeps the guard's timeou
     comm.reserve_pinned(16);
     std::int64_t const counts[] = {4096};
     device_array<std::byte> block(counts[0]);
-    cuda_stream const stream;
-    cuda_context const ctx{stream.get()};
+    rank_stream const s;
+    auto const& ctx = s.ctx;
     // The host function stands for an NCCL kernel whose peer is dead. It gives up in the end.
     enum phase : std::uint8_t { stuck, released, given_up };
     std::atomic<phase> state = stuck;
@@ -204,11 +204,11 @@ TEST_CASE("an operation that outgrows the pinned memory keeps the guard's timeou
       for (int i = 0; i < 3000 && own == stuck; ++i) std::this_thread::sleep_for(10ms);
       own = given_up;
     };
-    REQUIRE(cudaLaunchHostFunc(stream.get(), hold, &state) == cudaSuccess);
+    REQUIRE(cudaLaunchHostFunc(ctx.stream, hold, &state) == cudaSuccess);
     auto const gather = [&] { comm.all_gather(ctx, block.view(), block.span(), counts).wait(ctx); };
     CHECK(raises<peer_error>(gather, {"it is stuck"}));
     CHECK(state.exchange(released) == stuck);
-    stream.synchronize();
+    CHECK(cudaStreamSynchronize(ctx.stream) == cudaSuccess);
   });
 }
 

@@ -40,7 +40,7 @@ using secret_proof = std::array<std::byte, 32>;
                                         std::span<std::byte const> message) {
   secret_proof proof = {};
   if (secret.empty()) return proof;
-  // The two functions are the same in all these versions.
+  // Both functions are part of all these versions, with the same signatures.
   static void* const library = []() -> void* {
     for (auto const* name : {"libcrypto.so.3", "libcrypto.so.4", "libcrypto.so.1.1"}) {
       if (auto* const found = dlopen(name, RTLD_NOW)) return found;

@@ -186,7 +186,7 @@ TEST_CASE("the device is idle while a message is held back, but not over NCCL") 
 }
 
 TEST_CASE("an operation that outgrows the pinned memory keeps the guard's timeout") {
-  staged_backend::ranks(1, [](staged_comm& comm) {
+  auto const body = [](staged_comm& comm) {
     auto const check = [](detail::caller who, std::chrono::steady_clock::duration waited) {
       if (waited > 100ms) throw peer_error(std::string(who.operation), "it is stuck", 0, 0, 1);
     };
@@ -209,7 +209,8 @@ TEST_CASE("an operation that outgrows the pinned memory keeps the guard's timeou
     CHECK(raises<peer_error>(gather, {"it is stuck"}));
     CHECK(state.exchange(released) == stuck);
     CHECK(cudaStreamSynchronize(ctx.stream) == cudaSuccess);
-  });
+  };
+  CHECK_THROWS_AS(staged_backend::ranks(1, body), peer_error);
 }
 
 TEST_CASE("a step through the host refuses to be captured") {

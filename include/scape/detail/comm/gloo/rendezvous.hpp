@@ -140,11 +140,11 @@ class rendezvous {
       link = point_.dial(until);
       if (link.is_open() && is_admitted(until + answer_timeout)) break;
       auto const why = link.is_open() ? "no rank 0 answers at that port" : point_.failure();
+      auto const& address = point_.address();
       if (clock::now() >= until)
-        fail(0,
-             concat({"rank 0 did not listen at ", point_.address(), within_timeout(), ": ", why}));
+        fail(0, concat({"rank 0 did not listen at ", address, within_timeout(), ": ", why}));
       if (clock::now() >= began_ + quiet_time && !std::exchange(has_warned, true))
-        warn(who_, concat({"still waiting for rank 0 at ", point_.address(), ": ", why}));
+        warn(who_, concat({"still waiting for rank 0 at ", address, ": ", why}));
     }
     keep_alive(link.get(), timeout_);
     gloo_verdict verdict;

@@ -5,6 +5,7 @@
 #include <doctest/doctest.h>
 #include <sys/resource.h>
 
+#include <algorithm>
 #include <array>
 #include <chrono>
 #include <cstddef>
@@ -261,21 +262,27 @@ TEST_CASE("Gloo's ports open once all ranks have come, and none stays open") {
   });
 }
 
-TEST_CASE("ranks connect again if a stranger has taken one of Gloo's ports") {
+//! Connects two ranks, after a stranger has used the port of one of them. Returns the attempts.
+int attempts_after_stranger_at(std::size_t port) {
   auto const address = free_address();
   auto const options = detail::completed("test", {.deadline = 5s});
   std::latch all_listen(2);
+  std::array<int, 2> attempts = {};
   each_rank(2, [&](int rank) {
     detail::caller const who{"test", rank, 2};
     detail::rendezvous const meeting(who, address, options, 30s);
-    int attempts = 0;
     auto const exchange = [&](std::vector<std::byte> const& out, auto) {
-      if (++attempts == 1) all_listen.arrive_and_wait();
-      for (auto const& port :
-           attempts == 1 && rank == 0 ? listening_ports() : std::vector<std::string>()) {
+      bool const is_first = ++attempts[static_cast<std::size_t>(rank)] == 1;
+      if (is_first) all_listen.arrive_and_wait();
+      if (is_first && rank == 0) {
+        auto ports = listening_ports();
+        // Gloo lets the rank dial whose port is higher in network byte order.
+        std::ranges::sort(ports, {}, [](std::string const& each) {
+          return htons(static_cast<std::uint16_t>(std::stoi(each.substr(each.find(':') + 1))));
+        });
         // Current Gloo takes the first eight bytes for the number of a connection.
         std::array<std::byte, 8> const first_number = {};
-        CHECK(knock(port).write(first_number, soon()));
+        CHECK(knock(ports.at(port)).write(first_number, soon()));
         std::this_thread::sleep_for(100ms);
       }
       return meeting.exchange(out);
@@ -284,9 +291,14 @@ TEST_CASE("ranks connect again if a stranger has taken one of Gloo's ports") {
         who, {0, 1}, exchange, [&](auto const& own) { return meeting.agree(own); }};
     detail::gloo_engine engine(
         who, detail::connect_mesh({who, meeting.own_host(), {1, 1}}, options, group), 30s);
-    CHECK(attempts == 2);
     CHECK(detail::gather_over(engine, rank) == std::vector{0, 1});
   });
+  return attempts[0];
+}
+
+TEST_CASE("ranks connect again if a stranger has taken one of Gloo's ports") {
+  CHECK(attempts_after_stranger_at(0) == 2);
+  CHECK(attempts_after_stranger_at(1) <= 2);  // Current Gloo ignores it at the port that dials.
 }
 
 TEST_CASE("closing ends the connections even if a child process holds them too") {

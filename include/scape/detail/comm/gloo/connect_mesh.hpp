@@ -28,6 +28,7 @@
 #include <vector>
 
 #include <scape/detail/comm/gloo/addresses.hpp>
+#include <scape/detail/comm/gloo/meeting_point.hpp>
 #include <scape/detail/comm/gloo/mesh.hpp>
 #include <scape/detail/comm/gloo/options.hpp>
 #include <scape/detail/comm/gloo/proof.hpp>
@@ -82,8 +83,9 @@ class mesh_attempt {
       if (verdict_.is_fine()) check_tokens();
       if (verdict_.is_fine()) tune();
     }
-    // A connection that Gloo has given up must not succeed later, which would end the process.
-    if (verdict_.kind > kinds::disturbed) {
+    // Closing ends the peers' waits for tokens. It also keeps a connection that Gloo has given up
+    // from succeeding later, which would end the process.
+    if (!verdict_.is_fine()) {
       connections_.clear();
       mesh_.contexts_.clear();
     }
@@ -203,6 +205,7 @@ class mesh_attempt {
           // After a quick failure, the other peers still wait for their connections.
           if (clock::now() - began < timeout_ * 9 / 10) {
             note_failure(kinds::disturbed, c, gloo_text(e));
+            release_peer(c);
             continue;
           }
           note_failure(kinds::lost, c, concat({"no answer within ", timeout_.count(), " ms"}));
@@ -220,6 +223,13 @@ class mesh_attempt {
     c.sending = mesh_.buffer_of(message_bytes_of(c.sent));
     pair(c).recv(c.receiving.get(), gloo_tag, 0, sizeof(offer));
     pair(c).send(c.sending.get(), gloo_tag, 0, sizeof(offer));
+  }
+  //! Debian's Gloo does not dial if a stranger has used the pair's own port. The peer would wait
+  //! for its timeout, so an empty connection makes it fail at once too.
+  void release_peer(connection const& c) const {
+    if (has_shared_port(pair(c))) return;
+    meeting_point port(who_, gloo_endpoint(c.theirs.address()).text(), /*has_secret=*/true);
+    static_cast<void>(port.dial(clock::now() + timeout_ / 5));
   }
   void check_tokens() {
     auto const until = clock::now() + timeout_;

@@ -25,7 +25,7 @@ from typing import Literal, NamedTuple
 LAYERS = (
     *("_version", "_cpu_check", "_core", "_torch", "_comm", "_model", "_engine", "_watch", "_step"),
     *("_state", "_regroup", "_optimizer", "optimizer", "amp", "_check", "check", "_frameworks"),
-    *("_checkpoints", "checkpoints", "export", "_compare", "integrations", ""),
+    *("_checkpoints", "checkpoints", "export", "_compare", "_launch", "run", "integrations", ""),
 )
 # Integrations that may import another.
 BUILT_ON = (("trainer", "accelerate"), ("torchtitan", "torchft"))

@@ -7,6 +7,7 @@ import ctypes
 import multiprocessing
 import multiprocessing.connection
 import os
+import secrets
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -50,6 +51,7 @@ def launch(link: str, count: int, function: Callable[[int], None], imports: Sequ
     They are forked from a server that has imported the modules `imports`, once for all calls.
     """
     os.environ["OMP_NUM_THREADS"] = "1"
+    os.environ.setdefault("SCAPE_SECRET", secrets.token_hex())
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch uses huge pages, for all peers
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(list(imports))

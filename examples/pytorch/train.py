@@ -69,7 +69,6 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     add(
         "--ranks-per-node",
         type=lambda text: int(text) if text.isdigit() else text,
-        default=1,
         help="a number or auto: scape syncs densely within a node and sparsely between nodes",
     )
     add("--seconds", type=float, default=math.inf, help="stops then, if the steps take longer")

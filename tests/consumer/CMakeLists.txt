@@ -23,6 +23,8 @@ if(CPACK_GENERATOR)
   scape_add_consumer_test(source_archives)
 endif()
 
-add_test(NAME consumer.gpu_architectures
-         COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/gpu_architectures.sh ${CMAKE_COMMAND}
-                 ${PROJECT_SOURCE_DIR})
+foreach(script gpu_architectures cuda_search)
+  add_test(NAME consumer.${script}
+           COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/${script}.sh ${CMAKE_COMMAND}
+                   ${PROJECT_SOURCE_DIR})
+endforeach()

@@ -5,10 +5,12 @@ import itertools
 import multiprocessing
 import os
 import re
+import resource
 import runpy
 import socket
 import sys
 import threading
+import time
 from types import SimpleNamespace
 
 import machine
@@ -17,8 +19,6 @@ import scape
 import torch
 from forking import need_gpus
 from scape._check import (
-    addresses,
-    echo,
     memory,
     prediction,
     samples,
@@ -28,6 +28,7 @@ from scape._check import (
     watchdog,
 )
 from scape._check.job import Job
+from scape._comm.host import addresses, echo
 
 
 @pytest.fixture
@@ -162,11 +163,33 @@ def test_a_rank_that_is_given_twice_is_named(launch):
     expect_finding(launch(3, started=[0, 1, 1]), "two processes have RANK=1")
 
 
+@pytest.mark.parametrize("variable", ["SCAPE_SECRET", "SCAPE_JOB"])
+def test_a_rank_of_another_job_is_turned_away_alone(launch, tmp_path, variable):
+    """The first process is the stranger. The job's second rank starts when that has been refused."""
+
+    def prepare(rank):
+        if sys.stdout.name.endswith("0"):
+            os.environ[variable] = "another"
+        while sys.stdout.name.endswith("2") and not (tmp_path / "0").read_text():
+            time.sleep(0.05)
+
+    (tmp_path / "0").touch()
+    stranger, *job = launch(2, prepare=prepare, started=[1, 0, 1])
+    expect_finding([stranger], "SCAPE_SECRET or SCAPE_JOB differs")
+    assert "All 2 ranks reach each other" in report_of(job)
+
+
+def test_more_ranks_than_descriptors_are_refused_at_once(launch):
+    def prepare(_):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
+
+    expect_finding(launch(1 << 20, prepare=prepare, started=[0]), "1048576, and .* ulimit -n")
+
+
 def behind_a_firewall():
-    serve = echo.serve
     echo.reserved = socket.socket()
     echo.reserved.bind(("127.0.0.2", 0))
-    echo.serve = lambda *args: echo.Endpoint(*echo.reserved.getsockname(), serve(*args).token)
+    echo.serve = lambda *args: (None, echo.Endpoint(*echo.reserved.getsockname(), "token"))
 
 
 FAULTS = {

@@ -8,7 +8,6 @@ import pytest
 import scape
 import torch
 from scape._check import (
-    addresses,
     advice,
     arguments,
     prediction,
@@ -19,7 +18,7 @@ from scape._check import (
 )
 from scape._check.memory import RESIDUALS, Budget, Need, warm_up_bytes
 from scape._check.prediction import RECIPE, SLOW_LINKS, Cost, Curve, Format, Passes, Transport
-from scape._comm.host import tcp
+from scape._comm.host import addresses, tcp
 
 
 def link(rate, trip):

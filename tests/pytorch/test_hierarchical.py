@@ -304,6 +304,24 @@ def test_nodes_are_found_or_refused_on_all_ranks(ranks: Ranks) -> None:
     ranks(4, find_nodes)
 
 
+def nodes_of_a_recipe() -> None:
+    for nodes, options, expected in (
+        ("0011", {}, 2),
+        ("0011", {"ranks_per_node": 1}, 1),
+        ("0011", {"recipe": None}, 1),
+        *((nodes, {}, 1) for nodes in ("0000", "0123", "0001", "0101")),
+    ):
+        os.environ["GROUP_RANK"] = nodes[dist.get_rank()]
+        model = torch.nn.Linear(8, 8)
+        how = {"recipe": "recommended", "model": model, **options}
+        assert scape.SparseAdamW(model.parameters(), **how)._replica.ranks_per_node == expected
+
+
+@pytest.mark.gloo_only("the choice does not depend on the device")
+def test_a_recipe_sums_within_hosts_where_it_can(ranks: Ranks) -> None:
+    ranks(4, nodes_of_a_recipe)
+
+
 def in_subgroups() -> None:
     """Ranks 0 to 2 are a job of their own. Rank 3 takes no part, and has other groups."""
     rank, three = dist.get_rank(), dist.new_group([0, 1, 2])

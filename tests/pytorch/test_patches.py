@@ -14,7 +14,7 @@ import torch.distributed.checkpoint as dcp
 from reference import batch, loss, mlp, no_warning, one_warning, ours
 from scape._comm import topology
 from scape._comm.script_collectives import guard_script_collectives
-from scape._torch import patches
+from scape._torch import c10d, patches
 from scape._torch.patches import Patch
 from torch.distributed.checkpoint.state_dict import (
     get_optimizer_state_dict,
@@ -53,6 +53,7 @@ CASES = {
     Patch.FUNCTION_NODE: ("_note_node", reentrant_forward),
     Patch.COMPILE: ("_compile", lambda m: torch.compile(m, backend="eager")(batch(0))),
     Patch.SHUTDOWN: ("_end_tails", lambda _: dist.destroy_process_group(dist.new_group())),
+    Patch.SPLIT: ("_split_group", lambda _: dist.split_group(split_ranks=[[0, 1]])),
     Patch.PLANNER: ("_set_up_planner", reload),
     Patch.READER: ("_read_data", reload),
     Patch.FULL_STATE: ("_get_full_state", reload_optimizer),
@@ -94,7 +95,10 @@ def functions_reached_by(call):
 def test_torch_reaches_it(ranks, patch, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     function, call = CASES[patch]
-    assert function in ranks(1, functions_reached_by, call)[0]
+    if patch is Patch.SPLIT and not c10d.SPLITS_GLOO:
+        pytest.skip("this torch cannot split gloo's groups")
+    # A single rank has no connections, and so no ports to reopen.
+    assert function in ranks(1 + (patch is Patch.SPLIT), functions_reached_by, call)[0]
 
 
 def test_a_missing_target_warns_once(patch, request):

@@ -187,7 +187,7 @@ def test_long_links_with_bbr_are_primed_once_and_within_bounds(ranks, link):
 
 
 def lost_while_priming():
-    priming.FIRST_BYTES, priming._round_trip = 8, lambda _: (0.05, True)
+    priming.FIRST_BYTES, priming._round_trip = 8, lambda _: (0.05, True, False)
     comm = Communicator(dist.new_group(), machine.device())
     comm.connect(pairwise=True)
     dist.barrier()
@@ -234,7 +234,7 @@ def requests_of_a_group(is_lazy):
     with mock.patch.object(c10d, "has_lazy_gloo", c10d.has_lazy_gloo if is_lazy else bool):
         backend = rendezvous.connect_gloo(store, dist.get_rank(), 4, LONG, HOST)
     backend.allreduce([total := torch.ones(1)]).wait()
-    assert total == 4 and (not is_lazy or len(store.mock_calls) == 3)
+    assert total == 4 and (not is_lazy or len(store.mock_calls) == 4)
     dist.barrier()
 
 

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from regrouping import Member, fails
 from scape._comm.communicator import Communicator
-from scape._comm.host import priming, sockets
+from scape._comm.host import mailbox, priming, sockets, tcp
 from scape._comm.host.mailbox import mailbox_of
 from scape._comm.transport import HOST
 from scape._torch import c10d
@@ -60,6 +60,8 @@ def threads():
 def chosen(rate, round_trip, window):
     """Times exchanges by a model of the link, in which only rank 1 sees the limits."""
     long_link.pretend_far(round_trip)
+    if round_trip < tcp.LONG_SECONDS:
+        mailbox.NEAR_SECONDS, priming._is_remote = 60, bool
     comm = Communicator(group := dist.new_group(), HOST)
     comm.connect(pairwise=True)
     box, peers = mailbox_of(group), comm.size - 1
@@ -96,6 +98,8 @@ def chosen(rate, round_trip, window):
         (2, (1e9, 0.2, 3e6), 9),
         (2, (1e8, 0.1, 3e6), 1),
         (2, (1e10, 0.1, 1e8), 1),  # tuned hosts
+        (2, (2.5e10, 1e-4, 62500), 9),  # a data centre that limits each flow to 5 Gbit/s
+        (2, (2.5e10, 1e-4, 3e6), 1),
         (4, (1e10, 0.1, 3e6), 9),
         (4, (1e9, 0.1, 6e4), 21),  # packet loss without BBR
     ],
@@ -131,7 +135,7 @@ def busy_further_connection(member):
         work.wait()
     for ends, each in sockets.connections().items():
         if each.state.written - before.get(ends, each).state.written >= 4 * 12345:
-            return socket.socket(fileno=os.dup(each.descriptor))
+            return socket.socket(fileno=os.dup(each.handle.descriptor))
     raise AssertionError("no connection has carried the message")
 
 

@@ -69,10 +69,12 @@ def change(history, optimizer, failed):
     history.load()
 
 
-def received(theirs, own):
+def received(theirs, own, allow_pickle=False):
     optimizer, box = Everything().optimizer, Box(own)
-    sent = [state.copy(None).pack() for state in StateObjects(optimizer, [Box(theirs)]).read()]
-    StateObjects(optimizer, [box]).load([*map(Copy.unpack, sent)])
+    sent = [
+        state.copy(None).pack() for state in StateObjects(optimizer, [Box(theirs)], True).read()
+    ]
+    StateObjects(optimizer, [box], allow_pickle).load([*map(Copy.unpack, sent)])
     return box.value
 
 
@@ -87,13 +89,14 @@ def data_and_pickles():
         assert repr(received(data, None)) == repr(data)
         with pytest.raises(ValueError, match=r"state\[0\] \(Box\).*theirs needs pickle"):
             received(Fraction(1, 3), 0.5)
+        with pytest.raises(TypeError, match=r"the Fraction in state\[0\] \(Box\) needs pickle"):
+            received([Fraction(1, 3)], [Fraction(0)])
     assert all(call.kwargs["weights_only"] for call in load.call_args_list)
-    with pytest.warns(UserWarning, match=r"the Fraction in state\[0\] \(Box\) needs pickle"):
-        assert received([Fraction(1, 3)], [Fraction(0)]) == [Fraction(1, 3)]
+    assert received([Fraction(1, 3)], [Fraction(0)], allow_pickle=True) == [Fraction(1, 3)]
 
 
 @on_host
-def test_only_the_own_state_decides_on_pickle(ranks):
+def test_nothing_is_unpickled_unasked(ranks):
     ranks(1, data_and_pickles)
 
 

@@ -94,6 +94,25 @@ def test_a_replica_listens_only_where_it_reaches_the_lighthouse(fleet):
     assert {found and found[0] for found in listening(a.processes[0].pid)} == {"127.0.0.1"}
 
 
+@pytest.mark.parametrize("variable", ["SCAPE_SECRET", "SCAPE_JOB"])
+def test_a_replica_of_another_job_gets_nothing_and_costs_nothing(fleet, monkeypatch, variable):
+    a, b = started(fleet, 2)
+    changes = len(a.events("changed"))
+    monkeypatch.setenv(variable, "another")
+    stranger = fleet.start()
+    assert "refused: its SCAPE_SECRET or SCAPE_JOB" in stranger.outcome().text
+    fleet.together(a, b)
+    assert not stranger.events("changed") and len(a.events("changed")) == changes
+
+
+def test_the_secret_in_code_overrides_the_variable(fleet, monkeypatch):
+    a = fleet.start(secret="ours")
+    monkeypatch.setenv("SCAPE_SECRET", "ours")
+    b = fleet.start()
+    monkeypatch.setenv("SCAPE_SECRET", "another")
+    fleet.together(a, b, fleet.start(secret="ours"))
+
+
 def hang_on_request(replica, _):
     while replica.flag.value:
         time.sleep(0.05)
@@ -142,7 +161,7 @@ def test_halves_that_lose_the_lighthouse_in_turn_never_train_at_once(fleet, monk
 def test_replicas_that_reach_the_lighthouse_but_not_each_other(fleet, monkeypatch):
     a, b = started(fleet, 2)
     probe = sockets.unreachable
-    monkeypatch.setattr(sockets, "unreachable", lambda stores: [*stores][:1])
+    monkeypatch.setattr(sockets, "unreachable", lambda stores, _: [*stores][:1])
     c = fleet.start()
     monkeypatch.setattr(sockets, "unreachable", probe)
     changes = len(a.events("changed"))

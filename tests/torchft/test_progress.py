@@ -3,6 +3,7 @@
 
 import logging
 import os
+import re
 import resource
 import signal
 import time
@@ -15,12 +16,12 @@ import scape
 import torch
 from fleet import Fleet, Lighthouse, loss_of, network, train, until, weights_of
 from forking import need_gpus
+from scape._comm.host.trust import Secret
 from scape.integrations.torchft import Membership, delegate
 from scape.integrations.torchft import _beacon as beacon
 from scape.integrations.torchft import _lighthouse as client
 from scape.integrations.torchft import _lookout as lookout
 from scape.integrations.torchft import _retries as retries
-from scape.integrations.torchft._lighthouse import notes_in
 from scape.integrations.torchft._report import Report
 
 DELAYED = {"delay": 1, "delay_start": 2, "overlap_backward": True}
@@ -32,6 +33,12 @@ def short_waits(monkeypatch):
     monkeypatch.setattr(lookout, "RETURN_SECONDS", 0)
     monkeypatch.setattr(delegate, "QUORUM_SECONDS", 1)
     monkeypatch.setattr(retries, "PAUSE_SECONDS", 0.005)
+
+
+def notes_in(page):
+    """Signs the notes of a status page, and reads them."""
+    signed = re.sub(r"scape (.*?)(?=: seen)", lambda m: client.signed_note(m[1], Secret()), page)
+    return client.notes_in(signed, Secret())
 
 
 def script(replica, log, *, loads=0, epoch=10**9, options=None, in_step=None, **arguments):
@@ -198,7 +205,7 @@ def test_only_a_group_that_began_anew_is_behind(port, formed, saved, is_behind):
 
 
 def test_how_long_a_lookout_waits(monkeypatch):
-    clock, run = SimpleNamespace(now=0.0), beacon.Beacon("127.0.0.1", bool)
+    clock, run = SimpleNamespace(now=0.0), beacon.Beacon("127.0.0.1", Secret(), bool)
     monkeypatch.setattr(lookout, "time", SimpleNamespace(monotonic=lambda: clock.now))
     name = Report("a@127.0.0.1", ports=run.ports).beacon
     page = f"scape group 2 0 {name}: seen 0.5s ago"
@@ -342,7 +349,7 @@ def with_late_plans(replica, log, **arguments):
     def slow_client(*how):
         def quorum(name, patience, data):
             found = real.quorum(name, patience, data=data)
-            reports = client.round_of(found.participants, 0).reports
+            reports = client.round_of(found.participants, 0, Secret()).reports
             if all(report.probed for report in reports) and patience.total_seconds() < 5:
                 raise TimeoutError
             return found

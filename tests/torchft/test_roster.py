@@ -5,17 +5,19 @@ import json
 from types import SimpleNamespace
 
 import pytest
+from scape._comm.host.trust import Secret
 from scape.integrations.torchft import _handover as handover
 from scape.integrations.torchft import _lighthouse as lighthouse
 from scape.integrations.torchft import _retries as retries
 from scape.integrations.torchft import _roster as roster
-from scape.integrations.torchft._report import FORMAT, Report
+from scape.integrations.torchft._report import Report
 
-QUORUM_ID = 7
+QUORUM_ID, SECRET = 7, Secret("ours")
 
 
-def participant(name, values):
-    return SimpleNamespace(replica_id=name, data=json.loads(json.dumps({FORMAT: values})))
+def participant(name, values, secret=SECRET):
+    signed = lighthouse.signed_report(name, values, secret)
+    return SimpleNamespace(replica_id=name, data=json.loads(json.dumps(signed)))
 
 
 def waiting(names, **by_name):
@@ -26,7 +28,7 @@ def waiting(names, **by_name):
         values = {"store": ord(name), "ports": [1, 2], "seen": QUORUM_ID, **joined}
         report = Report(f"{name}@127.0.0.1", **{**values, **by_name.get(name, {})})
         sent.append(participant(report.name, report.encode()))
-    reports = lighthouse.round_of([*sent, SimpleNamespace(data=None)], QUORUM_ID).reports
+    reports = lighthouse.round_of([*sent, SimpleNamespace(data=None)], QUORUM_ID, SECRET).reports
     for report in reports:
         report.probed = roster.stores_key(reports, QUORUM_ID)
     return reports
@@ -111,6 +113,25 @@ def test_newcomers_beyond_a_limit_on_open_files_are_refused():
     assert "A@127.0.0.1 allows only 3" in refused["e@127.0.0.1"]
 
 
+def test_the_65th_replica_is_refused():
+    reports = [Report(f"{i}@127.0.0.1", place=i if i < 63 else None) for i in range(65)]
+    assert [*roster.refusals(reports)] == ["64@127.0.0.1"]
+
+
+def test_only_signed_reports_and_notes_count():
+    ours, theirs = waiting("aB", B={"groups": ["key"]})[::-1]
+    sent = [participant(ours.name, ours.encode())]
+    sent += [participant(theirs.name, theirs.encode(), Secret("theirs"))]
+    sent += [SimpleNamespace(replica_id="renamed@127.0.0.1", data=sent[0].data)]
+    heard = lighthouse.round_of(sent, QUORUM_ID, SECRET)
+    assert heard.reports == [ours] and len(heard.strangers) == 2
+    assert roster.is_on_anothers_lighthouse(heard.reports, heard.strangers)
+    assert not roster.is_on_anothers_lighthouse([ours, theirs], heard.strangers)
+    page = lighthouse.signed_note("group 1 5 127.0.0.1,1,2", SECRET) + ": seen 1s ago"
+    assert lighthouse.notes_in(page, SECRET).step == 5
+    assert not lighthouse.notes_in(page.replace(" 5 ", " 6 "), SECRET).group
+
+
 def test_a_malformed_report_is_left_out_or_harmless():
     good, other = waiting("AB", B={"backs_off": True})
     odd = [None, -1, 1, 1.5, 10**30, "x", [], [None], [[1]], [1, 1 << 16], {}, {"a": 1}]
@@ -118,7 +139,8 @@ def test_a_malformed_report_is_left_out_or_harmless():
     changed = [[*values[:i], x, *values[i + 1 :]] for i in range(len(values) + 1) for x in odd]
     for each in odd + changed:
         sent = participant(good.name, good.encode()), participant(other.name, each)
-        reports = lighthouse.round_of([*sent, participant("x@\0", values)], QUORUM_ID).reports
+        sent = [*sent, participant("x@\0", values)]
+        reports = lighthouse.round_of(sent, QUORUM_ID, SECRET).reports
         assert good in reports and len(reports) <= 2
         roster.ruling_kind(reports), roster.refusals(reports), roster.train_apart(reports)
         plan = roster.plan_for(reports, QUORUM_ID)
@@ -174,7 +196,7 @@ def test_heartbeats_go_on_in_a_round_after_one_was_late(monkeypatch):
 
     sent, client = [], SimpleNamespace(quorum=quorum, heartbeat=heartbeat)
     monkeypatch.setattr(lighthouse, "LighthouseClient", lambda *_: client)
-    calls = lighthouse.Lighthouse("", 1)
+    calls = lighthouse.Lighthouse("", SECRET, 1)
     with pytest.raises(TimeoutError):
         calls.round(Report("a"))
     calls.beat("third")
@@ -190,6 +212,6 @@ def test_the_rounds_of_64_replicas_stay_below_10_megabits(monkeypatch):
     client = SimpleNamespace(quorum=lambda *_, **__: quorum)
     monkeypatch.setattr(lighthouse, "LighthouseClient", lambda *_: client)
     monkeypatch.setattr(lighthouse, "time", SimpleNamespace(monotonic=lambda: 0.0))
-    (calls := lighthouse.Lighthouse("", 1)).round(own)
+    (calls := lighthouse.Lighthouse("", SECRET, 1)).round(own)
     bits = 8 * 64 * sum(len(p.replica_id + json.dumps(p.data)) for p in sent)
     assert bits / 10e6 < calls.pause_before(own) < 2

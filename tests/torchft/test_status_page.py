@@ -6,12 +6,13 @@ from types import SimpleNamespace
 from unittest import mock
 
 from fleet import Lighthouse, fork
+from scape._comm.host.trust import Secret
 from scape.integrations.torchft import _lighthouse, _lookout
 from scape.integrations.torchft._report import Report
 
 
 def read_back(address):
-    calls, own = _lighthouse.Lighthouse(address, 60), Report("1f-2e@fe80::1%eth0")
+    calls, own = _lighthouse.Lighthouse(address, Secret(), 60), Report("1f-2e@fe80::1%eth0")
     _lookout.RETURN_SECONDS, _lookout.log = 0, mock.Mock()
     calls.round(own)
     assert not _lookout.Lookout(calls, 600).must_wait([own])

@@ -71,7 +71,7 @@ nb::tuple sized(auto span) {
 }
 
 constexpr char const* without_cuda =
-    "scape was installed without CUDA, which needs nvcc 12.4 or later on the PATH";
+    "scape was installed without CUDA, which needs nvcc 12.4 or later";
 
 //! For what waits for the device or takes long, so that Python's other threads go on meanwhile.
 auto unlocked(auto const& call) {
@@ -84,8 +84,9 @@ using owned_bytes = nb::ndarray<nb::pytorch, std::uint8_t, nb::ndim<1>>;
 //! A tensor over `size` bytes at `data`, which `owner` holds.
 template <class Owner>
 owned_bytes tensor_of(std::unique_ptr<Owner> owner, void* data, std::size_t size) {
-  nb::capsule const capsule(owner.release(),
-                            [](void* p) noexcept { delete static_cast<Owner*>(p); });
+  // Freeing pinned memory waits for NCCL's kernels, which only another thread's timeout may end.
+  nb::capsule const capsule(
+      owner.release(), [](void* p) noexcept { unlocked([p] { delete static_cast<Owner*>(p); }); });
   return {data, {size}, capsule};
 }
 

@@ -25,6 +25,11 @@ from ._comm.failures import explain_errors as explain_errors
 from ._comm.failures import has_script_lost_peer as has_script_lost_peer
 from ._comm.failures import may_deliver_garbage as may_deliver_garbage
 from ._comm.handlers import handler as handler
+from ._comm.host import addresses as addresses
+from ._comm.host import descriptors as descriptors
+from ._comm.host import door as door
+from ._comm.host import guarded_store as guarded_store
+from ._comm.host import trust as trust
 from ._comm.lifeline import Lifeline as Lifeline
 from ._comm.lifeline import PeerError as PeerError
 from ._comm.script_collectives import guard_script_collectives as guard_script_collectives

@@ -9,7 +9,8 @@ from textwrap import indent
 import torch
 import torch.distributed as dist
 
-from .._comm.host import tcp
+from .._comm.error_text import without_prefix
+from .._comm.host import interfaces, tcp
 from .._version import __version__
 from . import advice, memory, prediction, samples, speeds, tcp_report, transfers, transports
 from .arguments import Arguments, parse
@@ -62,13 +63,17 @@ def _links(job: Job, rendezvous: Rendezvous, round_trips: list[list[float]]) -> 
     yield from tcp_report.lines(rendezvous, dist.get_backend(), in_flight)
 
 
-def _transports(job: Job, rendezvous: Rendezvous) -> tuple[float, list[Transport], list[str]]:
+def _transports(job: Job) -> tuple[float, list[Transport], list[str]]:
     """Returns this rank's seconds per matmul, the transports between GPUs, and the report's lines
     about those."""
     if not job.world.nccl:
         return speeds.cpu_matmul_seconds(job), [], []
     job.progress("probing gloo's addresses")
-    fault = rendezvous.fault_of("gloo")
+    try:
+        interfaces.choose(dist.group.WORLD)
+        fault = None
+    except (ConnectionError, RuntimeError) as error:
+        fault = without_prefix(error)
     own, alone, found = transports.measure(job, with_host=fault is None)
     lines = [*advice.transport_table(alone, found, job.ranks_per_node)]
     if fault is not None:
@@ -146,7 +151,7 @@ def _report(args: Arguments, rendezvous: Rendezvous, watchdog: Watchdog) -> Iter
     dtype = getattr(torch, args.dtype or "float32")
     job = Job(device, ranks_per_node or 1, watchdog.progress, dtype)
     yield from _links(job, rendezvous, round_trips)
-    matmul_seconds, ways, lines = _transports(job, rendezvous)
+    matmul_seconds, ways, lines = _transports(job)
     rates, kind = speeds.gather(job, rendezvous, matmul_seconds), "GPU" if ways else "CPU"
     yield from speeds.lines(rates, kind, job.ranks_per_node, args.micro_batches)
     yield from lines

@@ -10,11 +10,13 @@ import time
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from . import addresses, echo
+from .._comm.host import addresses, descriptors, echo, guarded_store, trust
+from .._comm.host.trust import Secret
 from .arguments import Launch
 
 POLL_SECONDS = 0.1
@@ -46,20 +48,6 @@ def name_ranks(ranks: Iterable[int]) -> str:
     return f"rank{'s' * (len(every) > 1)} {', '.join(runs)}"
 
 
-def _wait_for_master(master: tuple[str, int], timeout: float) -> None:
-    end = time.monotonic() + timeout
-    while True:
-        try:
-            return socket.create_connection(master, max(end - time.monotonic(), 1)).close()
-        except OSError as error:
-            if time.monotonic() > end:
-                raise CheckError(
-                    f"cannot reach rank 0 at {master[0]}:{master[1]} within {timeout:g} s "
-                    f"({error}). Check that it runs, MASTER_ADDR, MASTER_PORT and the firewall"
-                ) from error
-        time.sleep(POLL_SECONDS)
-
-
 class Rendezvous:
     """Lets the ranks meet through the launcher's store. `peers` has those that have arrived."""
 
@@ -69,24 +57,37 @@ class Rendezvous:
         self.torch_timeout = timedelta(seconds=3 * timeout + 60)
         self.peers: dict[int, Peer] = {}
         self.agent_has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+        self._hosts_store, self._secret = launch.rank == 0 and not self.agent_has_store, Secret()
 
     def open(self) -> None:
-        host, port = self.launch.master
-        if self.launch.rank == 0 and not self.agent_has_store:
-            how: dict[str, Any] = {"is_master": True, "wait_for_workers": False}
-            if addresses.is_loopback(host):
-                how["master_listen_fd"] = addresses.listen_on(host, port).detach()
-                how["use_libuv"] = False  # in torch 2.7, libuv cannot adopt an open socket
-            self.store = self.connect(**how)
-        else:
-            _wait_for_master((host, port), self.timeout)
-            self.store = self.connect()
+        """Raises CheckError if this rank cannot reach the store, or is not admitted."""
+        self._store_at = host, port = self.launch.master
+        files = self.launch.size * (2 * guarded_store.FILES_PER_CLIENT if self._hosts_store else 1)
+        if fault := descriptors.shortage(files):
+            raise CheckError(f"WORLD_SIZE is {self.launch.size}, and {fault}")
+        if self._hosts_store:
+            self._server = guarded_store.StoreServer(addresses.listen_as(host, port), self._secret)
+            self._store_at = addresses.LOOPBACK, self._server.store.port
+        elif not self.agent_has_store:
+            try:
+                self._secret.expect_for(addresses.towards(host, port))
+                admitted = guarded_store.knock_until((host, port), self._secret, self.timeout)
+            except PermissionError as error:
+                raise CheckError(f"rank 0 at {host}:{port} is refused: {error}") from error
+            except OSError as error:
+                raise CheckError(
+                    f"cannot reach rank 0 at {host}:{port} within {self.timeout:g} s ({error}). "
+                    "Check that it runs, MASTER_ADDR, MASTER_PORT and the firewall"
+                ) from error
+            self._store_at = addresses.LOOPBACK, guarded_store.forward(admitted, self._secret).port
+        self.store = self.connect()
 
-    def connect(self, **how: Any) -> dist.Store:
+    def connect(self) -> dist.Store:
         """Opens a connection to the store. Each thread needs its own, since a wait blocks it."""
-        store = dist.TCPStore(*self.launch.master, timeout=self.torch_timeout, **how)
+        store = dist.TCPStore(*self._store_at, timeout=self.torch_timeout)
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-        return dist.PrefixStore(f"scape.check/{attempt}", store)
+        # torchrun's store admits anyone, so the keys themselves keep other jobs out.
+        return dist.PrefixStore(f"scape.check/{self._secret.sign('check', attempt).hex()}", store)
 
     def _gather(self, name: str, own: object) -> dict[int, Any]:
         """Publishes `own` in the store, and returns by rank the values that arrive in time."""
@@ -111,7 +112,8 @@ class Rendezvous:
         rank, host, interfaces = self.launch.rank, socket.gethostname(), addresses.interfaces()
         if self.store.add(f"claims/{rank}", 1) > 1:
             raise CheckError(f"two processes have RANK={rank}, one of them on {host}")
-        endpoint = echo.serve(addresses.advertised(backend, interfaces), self.timeout)
+        self._secret.expect_for(address := addresses.advertised(backend, interfaces))
+        _, endpoint = echo.serve(address, self._secret)
         place = host, os.environ.get("GROUP_RANK", ""), addresses.network_stack()
         own = Peer(rank, *place, interfaces, endpoint, settings)
         arrived = (Peer(*fields) for fields in self._gather("peer", own).values())
@@ -124,7 +126,8 @@ class Rendezvous:
         if missing := set(range(self.launch.size)) - self.peers.keys():
             raise CheckError(
                 f"{name_ranks(missing)} did not arrive within {self.timeout:g} s. These hosts "
-                f"did: {', '.join(str(ranks[0]) for ranks in self.hosts())}"
+                f"did: {', '.join(str(ranks[0]) for ranks in self.hosts())}. All need the same "
+                f"{trust.SECRET} and {trust.JOB}"
             )
 
     def hosts(self) -> list[list[Peer]]:
@@ -134,33 +137,16 @@ class Rendezvous:
         return [*by_host.values()]
 
     def probe(self, peers: Sequence[Peer]) -> list[float | str]:
+        probe = partial(echo.probe, secret=self._secret, timeout=self.timeout / 4)
         with ThreadPoolExecutor(PROBES_AT_ONCE) as pool:
-            return [*pool.map(lambda peer: echo.probe(peer.endpoint, self.timeout / 4), peers)]
+            return [*pool.map(probe, (peer.endpoint for peer in peers))]
 
     def round_trips(self, backend: str) -> list[list[float]]:
         """Collective. Returns the matrix of round-trip times between the ranks, in seconds. Raises
         CheckError if a rank's address is unreachable.
         """
-        return self._round_trips(backend, [*self.peers.values()])
+        peers = [*self.peers.values()]
 
-    def fault_of(self, backend: str) -> str | None:
-        """Collective. Says why a backend other than that of meet() could not connect, if so."""
-        own: echo.Endpoint | str
-        try:
-            own = echo.serve(addresses.advertised(backend, addresses.interfaces()), self.timeout)
-        except ValueError as error:
-            own = f"{self.peers[self.launch.rank]}: {error}"
-        every = self.gather(f"{backend} endpoint", own)
-        if faults := [each for each in every if isinstance(each, str)]:
-            return faults[0]
-        pairs = zip(self.peers.values(), every)
-        try:
-            self._round_trips(backend, [p._replace(endpoint=echo.Endpoint(*at)) for p, at in pairs])
-        except CheckError as error:
-            return str(error)
-        return None
-
-    def _round_trips(self, backend: str, peers: Sequence[Peer]) -> list[list[float]]:
         def advice(peer: Peer) -> str:
             listed = ", ".join(f"{name} ({address})" for name, address in peer.interfaces.items())
             return f"{addresses.variable_of(backend)} chooses among its interfaces: {listed}"

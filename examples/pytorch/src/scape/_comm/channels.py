@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 
 from .. import _core
+from .._torch import c10d
 from . import routes
 
 PINGS = 3
@@ -62,14 +63,12 @@ def _ping(store: dist.Store) -> float:
     """Returns the seconds of a round trip to the store's server. They are infinite for a store
     without one, whose speed says nothing about the network.
     """
-    while isinstance(store, dist.PrefixStore):
-        store = store.underlying_store
-    if not isinstance(store, dist.TCPStore):
+    if (client := c10d.tcp_store_behind(store)) is None:
         return math.inf
     shortest = math.inf
     for _ in range(PINGS):
         start = time.perf_counter()
-        store.check(["scape ping"])
+        client.check(["scape ping"])
         shortest = min(shortest, time.perf_counter() - start)
     return shortest
 

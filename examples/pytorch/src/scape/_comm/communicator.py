@@ -155,7 +155,7 @@ class Communicator:
         """Collective. Tunes the TCP connections that the group has by now."""
         if self.size > 1 and link_of(self.group) is None:
             with guarded(self.group):
-                sockets.tune_on_host(self.group, self.carrier)
+                sockets.tune_on_host(self.group)
         if self.seals:
             with self._tuning("objects"):
                 sockets.tune_nccl(self.group, self.memory.device, self.gather_objects)

@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 
 from .._torch import c10d
+from .host.descriptors import Handle, hang_up, opened
 
 # No message has this tag or the next ones, so a receive with them times out; see disconnect().
 CUT_TAG = 0x5CA9E200
@@ -40,6 +41,7 @@ class _Access:
 _accesses: weakref.WeakKeyDictionary[Any, _Access] = weakref.WeakKeyDictionary()
 _backends: weakref.WeakKeyDictionary[dist.ProcessGroup, Any] = weakref.WeakKeyDictionary()
 _companions: weakref.WeakKeyDictionary[Any, Sequence[Any]] = weakref.WeakKeyDictionary()
+_sockets: weakref.WeakKeyDictionary[Any, Sequence[Handle]] = weakref.WeakKeyDictionary()
 
 
 def _access_to(backend: Any) -> _Access:
@@ -144,6 +146,12 @@ def disconnect_with(backend: Any, others: Sequence[Any]) -> None:
     _companions[backend] = others
 
 
+def disconnect_sockets_with(backend: Any, sockets: Sequence[Handle]) -> None:
+    """Makes disconnect() of a gloo backend shut its `sockets` down. gloo only closes them, which no
+    peer notices while a forked process, such as a data loader's worker, shares them."""
+    _sockets[backend] = sockets
+
+
 def disconnect(backend: Any) -> None:
     """Closes a backend's connections, so that the other ranks' waits fail. NCCL is aborted. For
     gloo, this lets a receive time out, upon which gloo closes all connections.
@@ -153,6 +161,8 @@ def disconnect(backend: Any) -> None:
         return
     peers = [peer for peer in range(backend.size()) if peer != backend.rank()]
     for each in backend, *_companions.get(backend, ()):
+        for connection in opened(_sockets.get(each, ())):
+            hang_up(connection)
         # gloo picks the network interface by the tag.
         for tag, peer in product(range(CUT_TAG, CUT_TAG + c10d.gloo_interfaces(each)), peers):
             with suppress(RuntimeError), c10d.unprofiled():

@@ -70,13 +70,13 @@ def _make(
                 backend = c10d.new_nccl(store, rank, size, timeout, options, device)
         else:
             backend = connect_gloo(store, rank, size, timeout, address)
-        keep_store_alive(store, timeout)
+        keep_store_alive(store)
         return Link(backend, store, device, address, job_ranks, job_size, lifeline)
 
     try:
         with environment(SURVIVING if nccl else {}), explain_errors():
             made = lifeline.run(link)
-    except RuntimeError as error:
+    except (PermissionError, RuntimeError) as error:
         lifeline.cut(f"its ranks could not connect ({without_prefix(error)})")
         raise
     group = c10d.register_group(made.backend, store, device, global_ranks, _is_open)
@@ -127,6 +127,7 @@ def connect(
 
     Raises:
         PeerError: if a rank does not connect in time.
+        PermissionError: if a stranger has connected in a rank's place, or a link is open to others.
     """
     job_ranks = range(size) if job_ranks is None else job_ranks
     job_size = size if job_size is None else job_size

@@ -21,8 +21,9 @@ from . import channels, standalone
 from .collectives import objects_of
 from .communicator import digest
 from .failures import explain_errors
+from .host import descriptors, interfaces
 from .host.rendezvous import reading_at_once
-from .host.sockets import tuning_new
+from .host.sockets import tune_on_host, tuning_new
 from .lifeline import job_ranks, job_size, link_of
 from .transport import HOST, carrier, is_staged
 
@@ -64,6 +65,8 @@ def check_request(
     ranks_per_node: object, has_dtensors: bool = False, group: dist.ProcessGroup | None = None
 ) -> None:
     """Raises ValueError if `ranks_per_node` is invalid, or is given for split DTensors."""
+    if ranks_per_node is None:
+        return
     positive = isinstance(ranks_per_node, Integral) and int(ranks_per_node) > 0
     if isinstance(ranks_per_node, bool) or not (positive or ranks_per_node == "auto"):
         raise ValueError(
@@ -81,16 +84,33 @@ def check_request(
         )
 
 
+def _hosts(group: dist.ProcessGroup | None) -> dict[int, str]:
+    """Collective. Maps the job's number of each rank of `group` to its host."""
+    name = socket.gethostname()
+    if "GROUP_RANK" in os.environ:  # set by torchrun; containers may share a host name
+        name += f" (node {os.environ['GROUP_RANK']})"
+    return dict(zip(job_ranks(group), objects_of(group, name)))
+
+
+def host_size(group: dist.ProcessGroup | None) -> int:
+    """Collective. How many ranks of `group` each host has, if there are several hosts with equally
+    many consecutive ranks. Otherwise 1."""
+    if (ranks := len(job_ranks(group))) < 4:
+        return 1
+    try:
+        size = _equal_size(_hosts(group))
+    except ValueError:
+        return 1
+    return size if size < ranks else 1
+
+
 def node_size(ranks_per_node: int | str, group: dist.ProcessGroup | None) -> int:
     """Collective. How many ranks of `group` each node has. A node is a host, or `ranks_per_node`
     consecutive ranks of the whole job. Raises ValueError on all ranks of `group`."""
     ranks = job_ranks(group)
     if ranks_per_node == 1 and len(ranks) <= 2:  # too few ranks for the warning about shared hosts
         return 1
-    name = socket.gethostname()
-    if "GROUP_RANK" in os.environ:  # set by torchrun; containers may share a host name
-        name += f" (node {os.environ['GROUP_RANK']})"
-    hosts = dict(zip(ranks, objects_of(group, name)))
+    hosts = _hosts(group)
     if ranks_per_node == "auto":
         return _equal_size(hosts)
     nodes = {rank: f"node {rank // int(ranks_per_node)}" for rank in ranks}
@@ -235,6 +255,10 @@ def new_subgroups(
     return within, new_part(parent, positions, device, is_delayed=is_delayed)
 
 
+def _has_gloo(parent: dist.ProcessGroup, backend: str | None) -> bool:
+    return "gloo" in (backend or dist.get_backend_config(parent))
+
+
 def _new_group(
     parent: dist.ProcessGroup,
     ranks: Ranks,
@@ -246,7 +270,7 @@ def _new_group(
 ) -> dist.ProcessGroup:
     if [*ranks] != sorted(ranks):
         how["sort_ranks"] = False
-    has_gloo = "gloo" in (backend or dist.get_backend_config(parent))
+    has_gloo = _has_gloo(parent, backend)
     backend, settings = backend or dist.get_backend(parent), inherited(settings)
     timeout = timeout_of(options_of(parent, device))
     choice = None
@@ -255,8 +279,15 @@ def _new_group(
         choice = channels.choose(
             settings, store, ranks.index(rank), len(ranks), timeout, is_delayed
         )
-    with reading_at_once(default_store(), timeout) if has_gloo else tuning_new(timeout):
+        if has_gloo and (fault := descriptors.shortage(len(ranks))):
+            raise RuntimeError(f"scape: {fault}")
+    connecting = reading_at_once(default_store(), timeout) if has_gloo else tuning_new(timeout)
+    with interfaces.applied(parent), connecting:
         group = dist.new_group([*ranks], timeout, backend, settings, **how)
+    if rank in ranks:
+        interfaces.inherit(group, parent)
+        if has_gloo:
+            tune_on_host(group)
     channels.record(group, choice)
     return group
 
@@ -292,6 +323,8 @@ def new_part(
             device=on,
             is_delayed=is_delayed,
         )
+    if _has_gloo(parent, backend):
+        interfaces.choose(parent)
     with explain_errors():
         how = device, settings, backend, is_delayed
         # torch would split an NCCL default group on the ranks outside a group of another backend.

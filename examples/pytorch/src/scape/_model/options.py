@@ -97,7 +97,7 @@ class Options(EngineOptions):
     gradient_divide_factor: float | None
     save_mean_residual: bool
     # Not compared, because a joining rank only needs to arrive at the same node size.
-    ranks_per_node: int | str = field(compare=False)
+    ranks_per_node: int | str | None = field(compare=False)
     overlap_masks: bool | None = field(compare=False)
     pipeline_group: dist.ProcessGroup | None = field(compare=False)
     node_pg_options: dist.ProcessGroupNCCL.Options | None = field(compare=False)

@@ -18,7 +18,15 @@ from .._comm.consistency import expect_agreement
 from .._comm.host import tcp
 from .._comm.notices import announce
 from .._comm.private_groups import PrivateGroups, end_abandoned
-from .._comm.topology import check_request, host_copy, inherited, node_size, options_of, ranks_of
+from .._comm.topology import (
+    check_request,
+    host_copy,
+    host_size,
+    inherited,
+    node_size,
+    options_of,
+    ranks_of,
+)
 from .._comm.transport import HOST, carrier, expect_backend
 from .._engine.engine import expect_kernels, first_delayed_step
 from .._model import recipe
@@ -261,6 +269,10 @@ class Training:
             options = recipe.without(options, {"delay": "an optimizer of also_steps goes without"})
         if len({*within_replica(parts.groups, options.delay)}) > 1:
             options = recipe.without(options, {"delay": "another part of the model goes without"})
+        if options.ranks_per_node is None and options.recipe is not None:
+            is_sharded = any(is_distributed(p.tensor) for p in inventory.synced if p.split_over())
+            sizes = {*within_replica(parts.groups, 1 if is_sharded else host_size(group))}
+            options = replace(options, ranks_per_node=1 if 1 in sizes or len(sizes) > 1 else "auto")
         self.options, error = options, None
         try:
             for other in self.followers:
@@ -336,7 +348,7 @@ class Training:
         declared, engine, error = self.declared, self.options.for_engine(), None
         stages = [] if parts.pipeline is None else [parts.pipeline]
         try:
-            size = node_size(self.options.ranks_per_node, group)
+            size = node_size(self.options.ranks_per_node or 1, group)
         except ValueError as e:
             error = e
         expect_agreement([*declared.split_groups, *stages], {}, error)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import os
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -28,6 +29,8 @@ COLLECTIVE_METHODS = (
     *("reduce_scatter_single", "_reduce_scatter_base"),
     *("alltoall", "all_to_all_single", "alltoall_base"),
 )
+
+SPLITS_GLOO = hasattr(dist.ProcessGroup, "split_group")
 
 default_store = distributed_c10d._get_default_store
 store_of = distributed_c10d._get_process_group_store
@@ -64,6 +67,18 @@ def group_timeout(group: dist.ProcessGroup | None, device: torch.device) -> time
 def is_nccl2(kind: type) -> bool:
     """Returns whether `kind` is torch's rewritten NCCL backend."""
     return kind.__name__ == "ProcessGroupNCCL2"
+
+
+def tcp_store_behind(store: dist.Store) -> dist.TCPStore | None:
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    return store if isinstance(store, dist.TCPStore) else None
+
+
+def may_connect_later(backend: Any) -> bool:
+    """Whether a gloo backend of torch's, or one that was split from it, may yet need its port."""
+    is_lazy = os.environ.get("TORCH_GLOO_LAZY_INIT", "0").lower() not in ("0", "n", "false")
+    return is_lazy or bool(getattr(backend.options, "enable_reconfigure", False))
 
 
 def gloo_interfaces(backend: Any) -> int:

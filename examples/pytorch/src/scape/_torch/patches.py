@@ -39,6 +39,8 @@ class Patch(Enum):
     SHUTDOWN = "distributed.ProcessGroup.shutdown", "finish a delayed step before its groups end"
     # Used by _comm/script_collectives.py, which also wraps ProcessGroup's other collectives.
     COLLECTIVES = "distributed.ProcessGroup.allreduce", "abort NCCL safely in a script's collective"
+    # Used by _comm/host/listeners.py, in the versions of torch that can split gloo's groups.
+    SPLIT = "distributed.ProcessGroup.split_group", "reopen gloo's ports for a split"
     # Used by _state/dcp.py.
     PLANNER = "distributed.checkpoint.DefaultLoadPlanner.set_up_planner", "reshard in dcp.load"
     READER = "distributed.checkpoint.FileSystemReader.read_data", "read only its part of a state"

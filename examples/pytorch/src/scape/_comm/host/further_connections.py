@@ -18,19 +18,30 @@ import torch.distributed as dist
 
 from ..._torch import c10d
 from ..connections import disconnect
-from .sockets import tuning_new
+from . import descriptors, listeners
+from .sockets import adopt_gloo, new_ticket
+from .trust import Secret
 
 BACKENDS_PER_THREAD = 16  # These share a gloo device: one thread and one listening socket.
+FILES_PER_DEVICE = 4  # These are its listener, its event loop and the two ends of a pipe.
 CONNECT_TIMEOUT = timedelta(seconds=60)
+GLOO_CONNECT_TIMEOUTS = 5  # gloo waits this many of its timeouts for a connection.
 POLL_SECONDS = 0.002
+
+
+def _interfaces() -> list[str]:
+    return os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")
+
+
+def _threads(count: int, address: str | None) -> int:
+    if "GLOO_ENABLE_RANK_AS_SEQUENCE_NUMBER" in os.environ:  # A device then has only one backend.
+        return count
+    return max(-(-count // BACKENDS_PER_THREAD), 1 if address else len(_interfaces()))
 
 
 def _devices(count: int, address: str | None) -> list[Any]:
     """Returns a gloo device for each backend. They take turns among the network interfaces."""
-    interfaces = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")
-    threads = max(-(-count // BACKENDS_PER_THREAD), 1 if address else len(interfaces))
-    if "GLOO_ENABLE_RANK_AS_SEQUENCE_NUMBER" in os.environ:  # A device then has only one backend.
-        threads = count
+    interfaces, threads = _interfaces(), _threads(count, address)
     made = [c10d.new_gloo_device(address, interfaces[i % len(interfaces)]) for i in range(threads)]
     return [made[i % threads] for i in range(count)]
 
@@ -81,16 +92,21 @@ def open_backends(
     `address` is where to listen, or None for torch's default. `gather` all-gathers plain data.
     """
     openings: list[_Opening] = []
-    with tuning_new(timeout, "gloo"):
+    if not descriptors.shortage(count * (size - 1) + FILES_PER_DEVICE * _threads(count, address)):
         with suppress(RuntimeError):
-            limit = min(timeout / 4, CONNECT_TIMEOUT)
+            limit = min(timeout / 2, CONNECT_TIMEOUT) / GLOO_CONNECT_TIMEOUTS
             openings = [_Opening(rank, size, limit, each) for each in _devices(count, address)]
-        every = gather([each.address() for each in openings])
-        if not all(len(theirs) == count and all(theirs) for theirs in every):
-            return []
-        for opening, addresses in zip(openings, zip(*every)):
-            opening.connect_to([*addresses])
-        backends = [backend for each in openings if (backend := each.backend()) is not None]
+    tickets, every = zip(*gather((new_ticket(), [each.address() for each in openings])))
+    if not all(len(theirs) == count and all(theirs) for theirs in every):
+        return []
+    for opening, addresses in zip(openings, zip(*every)):
+        opening.connect_to([*addresses])
+    backends = [backend for each in openings if (backend := each.backend()) is not None]
+    if all(gather(len(backends) == count)):
+        try:
+            listeners.close(adopt_gloo(backends, Secret(tickets[0], ""), timeout / 2))
+        except (PermissionError, RuntimeError):
+            backends = []
     if all(gather(len(backends) == count)):
         return backends
     for backend in backends:

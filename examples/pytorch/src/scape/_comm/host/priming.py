@@ -6,6 +6,8 @@ without BBR a little packet loss limits it much more. So a gloo group times exch
 and more connections per peer, for as long as that raises the rate. More than the link needs would
 cost CPU time, since TCP hands a slow connection's data to the network in small segments.
 
+A short link between hosts gets the same trial, since clouds limit the rate of each connection.
+
 The same messages warm up BBR, which paces at a multiple of the highest rate that it has measured.
 With messages shorter than the bandwidth-delay product, it measures only a fraction of the link's.
 """
@@ -27,9 +29,9 @@ from ..failures import explain_errors
 from ..lifeline import job_rank
 from ..notices import announce
 from ..transport import carrier
-from . import sockets, tcp
+from . import addresses, interfaces, sockets, tcp
 from .further_connections import open_backends
-from .mailbox import EAGER_BYTES, Mailbox, mailbox_of
+from .mailbox import EAGER_BYTES, NEAR_EAGER_BYTES, Mailbox, mailbox_of
 
 FIRST_BYTES, MOST_BYTES = 1 << 16, 1 << 26  # the bytes per rank in the first and largest exchange
 FULL_ROUND_TRIPS = 6  # An exchange that lasts this many round trips has saturated its connections.
@@ -37,6 +39,8 @@ QUICK_ROUND_TRIPS = 1.25  # Further connections would not shorten sending that t
 # A series of exchanges starts no further one after the longer of these times.
 MOST_SECONDS, MOST_ROUND_TRIPS = 4.0, 40
 NOISE_BYTES = 1 << 16
+# A shorter round trip counts as this long, or the exchanges would be too short to time.
+LEAST_ROUND_TRIP = 0.004
 
 MOST_CONNECTIONS = 64  # the further connections of a rank, to all its peers together
 GROWTH = 3  # Each trial has this many times as many connections as the one before.
@@ -91,14 +95,20 @@ def spread(comm: Communicator, size: int) -> list[int]:
     return [-(-size // (comm.size - 1)) * (rank != comm.rank) for rank in range(comm.size)]
 
 
-def _round_trip(comm: Communicator) -> tuple[float, bool]:
-    """Collective. Returns the longest round trip of any rank's connections in seconds, and whether
-    any long one uses BBR."""
-    states = [each.state for each in sockets.connections("nccl" if comm.nccl else "gloo").values()]
+def _is_remote(connection: sockets.Connection) -> bool:
+    return connection.peer[0] != connection.own[0] and not addresses.is_loopback(connection.peer[0])
+
+
+def _round_trip(comm: Communicator) -> tuple[float, bool, bool]:
+    """Collective. Returns the longest round trip of any rank's connections in seconds, whether any
+    long one uses BBR, and whether any leads to another host."""
+    found = sockets.connections("nccl" if comm.nccl else "gloo").values()
+    states = [each.state for each in found]
     longest = max((state.round_trip for state in states), default=0.0)
     is_paced = any(state.has_bbr and state.round_trip >= tcp.LONG_SECONDS for state in states)
-    every = comm.gather_sizes(2 * round(1e6 * longest) + is_paced)
-    return max(every) // 2 / 1e6, any(each % 2 for each in every)
+    flags = is_paced + 2 * any(map(_is_remote, found))
+    every = comm.gather_sizes(4 * round(1e6 * longest) + flags)
+    return max(every) // 4 / 1e6, any(x & 1 for x in every), any(x & 2 for x in every)
 
 
 class _Primer:
@@ -146,9 +156,10 @@ class _Primer:
         if count > max(len(backends), 1):
             address = None if mailbox.link is None else mailbox.link.address
             how = comm.rank, comm.size, mailbox.timeout(), address
-            backends += open_backends(count - len(backends), *how, comm.gather_objects)
+            with interfaces.applied(comm.group):
+                backends += open_backends(count - len(backends), *how, comm.gather_objects)
         eager = min(max(round(rate * self._round_trip), EAGER_BYTES), MOST_EAGER_BYTES)
-        mailbox.spread(backends, stripe_bytes, eager)
+        mailbox.spread(backends, stripe_bytes, eager if mailbox.is_far else NEAR_EAGER_BYTES)
 
     def _try(self, hoped: float) -> float:
         """Returns the rate of connections that are new. Their first exchange goes to TCP's slow
@@ -195,18 +206,18 @@ def prime(
     if peers == 0 or is_prepared or (comm.nccl and not warms_up):
         return
     is_first, _primed_bytes[key] = key not in _primed_bytes, most
-    round_trip, is_paced = _round_trip(comm)
-    if round_trip < tcp.LONG_SECONDS:
-        return
-    primer, mailbox = _Primer(comm, most, round_trip), None if comm.nccl else mailbox_of(group)
+    round_trip, is_paced, is_remote = _round_trip(comm)
+    mailbox = None if comm.nccl else mailbox_of(group)
+    is_long = round_trip >= tcp.LONG_SECONDS and mailbox is not None and mailbox.is_far
     # Shorter exchanges gain nothing from stripes, even with a little packet loss.
-    if mailbox is None or not mailbox.is_far or most < 4 * STRIPE_BYTES[1]:
+    if mailbox is None or not (is_long or is_remote) or most < 4 * STRIPE_BYTES[1]:
         if is_paced and warms_up and is_first:
-            primer.warm_up()
+            _Primer(comm, most, round_trip).warm_up()
         return
+    primer = _Primer(comm, most, round_trip := max(round_trip, LEAST_ROUND_TRIP))
     known = [p for p in comm.gather_objects(_last_plan) if p and p.suits(most, peers, round_trip)]
     if not known:
-        if job_rank(group) == 0:
+        if is_long and job_rank(group) == 0:
             announce(f"measuring the link, whose round trip is {1e3 * round_trip:.0f} ms")
         _last_plan = primer.measure(mailbox)
         return

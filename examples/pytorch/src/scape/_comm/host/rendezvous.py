@@ -17,7 +17,10 @@ import torch
 import torch.distributed as dist
 
 from ..._torch import c10d
-from .sockets import tune_gloo
+from . import descriptors, listeners
+from .addresses import LOOPBACK
+from .sockets import adopt_gloo, ticket_in
+from .trust import Secret
 
 CONNECT_TAG = 0x5CA9E003  # No message has this tag. A receive with it only opens the connections.
 
@@ -41,18 +44,17 @@ def reading_at_once(store: dist.Store, timeout: timedelta) -> Iterator[None]:
     """Makes gloo read all peers' addresses in one request. That request uses the store's timeout,
     which is therefore set to `timeout` within the block.
     """
-    while isinstance(store, dist.PrefixStore):
-        store = store.underlying_store
-    name, before = "GLOO_ENABLE_STORE_V2_API", store.timeout
-    if name in os.environ or not isinstance(store, dist.TCPStore):
+    name, client = "GLOO_ENABLE_STORE_V2_API", c10d.tcp_store_behind(store)
+    if name in os.environ or client is None:
         yield
         return
-    store.set_timeout(timeout)
+    before = client.timeout
+    client.set_timeout(timeout)
     try:
         with environment({name: "1"}):
             yield
     finally:
-        store.set_timeout(before)
+        client.set_timeout(before)
 
 
 def _connect_at_once(store: dist.Store, rank: int, size: int, timeout: timedelta, host: str) -> Any:
@@ -78,10 +80,15 @@ def _connect_at_once(store: dist.Store, rank: int, size: int, timeout: timedelta
 def connect_gloo(
     store: dist.Store, rank: int, size: int, timeout: timedelta, host: str | None
 ) -> Any:
-    """Collective. Returns a backend whose connections are all made and tuned."""
-    backend = _connect_at_once(store, rank, size, timeout, host) if host and size > 1 else None
+    """Collective. Returns a backend whose connections are all made and tuned, and lead to ranks
+    that can read `store`. Its port is closed."""
+    if fault := descriptors.shortage(size):
+        raise RuntimeError(f"scape: {fault}")
+    if size == 1:
+        return c10d.new_gloo(store, rank, size, timeout, LOOPBACK)
+    backend = _connect_at_once(store, rank, size, timeout, host) if host else None
     if backend is None:
         with reading_at_once(store, timeout):
             backend = c10d.new_gloo(store, rank, size, timeout, host)
-    tune_gloo(backend)
+    listeners.close(adopt_gloo([backend], Secret(ticket_in(store), ""), timeout))
     return backend

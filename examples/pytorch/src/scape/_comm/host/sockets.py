@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds a process group's TCP connections among this process's file descriptors, and tunes them.
+It refuses those that lead to another job, or across the open internet.
 
 No backend exposes its sockets, so they are identified indirectly. For gloo, a greeting is sent to
 every peer, to see which sockets carry it. NCCL's sockets have NCCL's socket options and lead to
@@ -11,11 +12,12 @@ from __future__ import annotations
 
 import hashlib
 import os
+import secrets
 import socket
 import stat
 import struct
 import warnings
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -25,12 +27,15 @@ import torch
 import torch.distributed as dist
 
 from ..._torch import c10d
-from ..connections import disconnect
-from . import tcp
+from ..connections import disconnect, disconnect_sockets_with
+from ..lifeline import link_of
+from . import listeners, tcp, trust
+from .descriptors import Handle, copy_of, keep_from_children, opened
+from .mesh import tensors_of
+from .trust import Secret
 
 GREETING_TAG = 0x5CA9E100  # the greeting on network interface i has this tag plus i
-# The TCP user timeout of store connections. Regrouping needs the store even after a long outage.
-STORE_PATIENCE_MS = 24 * 3600 * 1000
+_TICKET_KEY = "scape/ticket"
 _KEY = struct.Struct("8s")
 
 Address = tuple[str, int]
@@ -44,7 +49,7 @@ class Connection(NamedTuple):
     socket options: "gloo", "nccl" or None.
     """
 
-    descriptor: int
+    handle: Handle
     own: Address
     peer: Address
     style: str | None
@@ -53,18 +58,6 @@ class Connection(NamedTuple):
 
 def _address(name: Any) -> Address:
     return name[0].removeprefix("::ffff:").partition("%")[0], name[1]
-
-
-def _copy_of(descriptor: int) -> socket.socket:
-    """Returns a socket object for a duplicate of `descriptor`. SOCK_NONBLOCK keeps Python from
-    applying its default timeout, which would also change the original's blocking mode.
-    """
-    copy = os.dup(descriptor)
-    try:
-        return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=copy)
-    except OSError:
-        os.close(copy)
-        raise
 
 
 def _describe(descriptor: int, copy: socket.socket) -> Connection:
@@ -77,7 +70,8 @@ def _describe(descriptor: int, copy: socket.socket) -> Connection:
         elif os.get_inheritable(descriptor):
             style = "nccl"
     own, peer = _address(copy.getsockname()), _address(copy.getpeername())
-    return Connection(descriptor, own, peer, style, tcp.state_of(copy))
+    handle = Handle(descriptor, os.fstat(copy.fileno()).st_ino)
+    return Connection(handle, own, peer, style, tcp.state_of(copy))
 
 
 def connections(style: str | None = None) -> dict[tuple[Address, Address], Connection]:
@@ -90,7 +84,7 @@ def connections(style: str | None = None) -> dict[tuple[Address, Address], Conne
             with suppress(OSError):
                 # Duplicate only sockets: closing a duplicate of a file would release its locks.
                 if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-                    with _copy_of(descriptor) as copy:
+                    with copy_of(descriptor) as copy:
                         each = _describe(descriptor, copy)
                     if style in (None, each.style):
                         found[each.own, each.peer] = each
@@ -98,18 +92,31 @@ def connections(style: str | None = None) -> dict[tuple[Address, Address], Conne
 
 
 def _opened(found: Iterable[Connection]) -> Iterator[socket.socket]:
-    """Yields a socket for each connection, unless its descriptor has since been closed or
-    reused.
-    """
+    return opened(each.handle for each in found)
+
+
+def _refusal(found: Collection[Connection]) -> str | None:
+    """Says why no state may cross these connections, or returns None."""
+    is_trusted = trust.is_network_trusted()
     for each in found:
-        with suppress(OSError), _copy_of(each.descriptor) as copy:
-            now = _describe(each.descriptor, copy)
-            if (now.own, now.peer) == (each.own, each.peer):
-                yield copy
+        # An open connection has more samples by now. Its first may include an ARP request.
+        state = [each.state, *map(tcp.state_of, _opened([each]))][-1]
+        if refusal := trust.link_refusal((each.peer[0], each.own[0]), state.round_trip, is_trusted):
+            return refusal
+    return None
 
 
-def _tune(found: Iterable[Connection], timeout: timedelta, nccl: bool = True) -> None:
+def _stranger(rank: int) -> PermissionError:
+    return PermissionError(
+        f"scape: rank {rank} of the group belongs to another job, or its {trust.SECRET} or "
+        f"{trust.JOB} differs from this rank's"
+    )
+
+
+def _tune(found: Collection[Connection], timeout: timedelta, nccl: bool = True) -> None:
     global _has_warned
+    for each in found:
+        keep_from_children(each.handle)
     refused = [tcp.state_of(s) for s in _opened(found) if not tcp.tune(s, timeout.total_seconds())]
     if refused and not _has_warned:
         _has_warned, worst = True, max(refused, key=lambda state: state.round_trip)
@@ -129,63 +136,96 @@ def is_first(group: dist.ProcessGroup | None, occasion: object) -> bool:
     return is_new
 
 
-def keep_store_alive(store: dist.Store, timeout: timedelta) -> None:
-    """Enables TCP keepalive on this process's connections to a TCPStore. Probes from the client
-    alone are enough to keep a firewall from dropping an idle connection.
-    """
-    while isinstance(store, dist.PrefixStore):
-        store = store.underlying_store
-    if not isinstance(store, dist.TCPStore):
+def keep_store_alive(store: dist.Store) -> None:
+    """Enables TCP keepalive on this process's connections to a TCPStore."""
+    if (client := c10d.tcp_store_behind(store)) is None:
         return
     with suppress(OSError):
-        servers = {_address(entry[4]) for entry in socket.getaddrinfo(store.host, store.port)}
+        servers = {_address(entry[4]) for entry in socket.getaddrinfo(client.host, client.port)}
         for copy in _opened(each for each in connections().values() if each.peer in servers):
-            copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, STORE_PATIENCE_MS)
-            tcp.keep_alive(copy, timeout.total_seconds())
+            tcp.outlast_outages(copy)
 
 
-def tune_gloo(backend: Any) -> None:
-    """Collective. Finds and tunes a gloo backend's sockets, in one round trip.
+def new_ticket() -> str:
+    return secrets.token_hex(16)
 
-    It exchanges a byte with every peer and watches which sockets are written to, since gloo writes
-    as soon as a receive or a send is posted. gloo picks the network interface by the tag, so one
-    tag is used per interface.
+
+def ticket_in(store: dist.Store) -> str:
+    """Returns a random text that is the same for all users of `store`."""
+    return bytes(store.compare_set(_TICKET_KEY, "", new_ticket())).decode()
+
+
+def _greet(backends: Sequence[Any], secret: Secret, timeout: timedelta) -> list[Connection]:
+    """Collective. Exchanges proofs with every peer, and returns the sockets that have carried them.
+
+    gloo writes as soon as a receive or a send is posted. It picks the network interface by the tag,
+    so one tag is used per interface.
     """
-    peers = [peer for peer in range(backend.size()) if peer != backend.rank()]
-    tags = range(GREETING_TAG, GREETING_TAG + c10d.gloo_interfaces(backend))
-    found, works, timeout = connections("gloo"), [], c10d.timeout_of(backend.options)
-    growth = []
+    rank = backends[0].rank()
+    ways = [
+        (i, peer, GREETING_TAG + interface)
+        for i, backend in enumerate(backends)
+        for peer in range(backend.size())
+        for interface in range(c10d.gloo_interfaces(backend))
+        if peer != rank
+    ]
+    theirs = [bytearray(trust.PROOF_BYTES) for _ in ways]
+    ours = [bytearray(secret.sign(rank, *way)) for way in ways]
+    scans, works = [connections("gloo")], []
     with c10d.unprofiled():
-        for post in backend.recv, backend.send:
-            before = {ends: each.state.written for ends, each in found.items()}
+        for post, proofs in ("recv", theirs), ("send", ours):
             works += [
-                post([torch.zeros(1, dtype=torch.uint8, device="cpu")], peer, tag)
-                for peer in peers
-                for tag in tags
+                getattr(backends[i], post)(tensors_of(proof), peer, tag)
+                for (i, peer, tag), proof in zip(ways, proofs)
             ]
-            found = connections("gloo")
-            growth.append({k: each.state.written - before.get(k, 0) for k, each in found.items()})
+            scans.append(connections("gloo"))
     for work in works:
         work.wait(timeout)
-    greeted = [ends for ends in found if all(each.get(ends) for each in growth)]
+    for (i, peer, tag), proof in zip(ways, theirs):
+        if not secret.has_signed(bytes(proof), peer, i, rank, tag):
+            raise _stranger(peer)
+    before, between, after = ({k: each.state.written for k, each in s.items()} for s in scans)
+    growth = {ends: written - before.get(ends, 0) for ends, written in between.items()}
+    # A peer that has refused the link may have closed it before the last scan.
+    greeted = [ends for ends in between if growth[ends] and after.get(ends) != between[ends]]
     # Prefer the sockets that wrote least. Any that wrote more belong to another, busy group.
-    greeted.sort(key=growth[0].__getitem__)
-    _tune((found[ends] for ends in greeted[: len(peers) * len(tags)]), timeout, nccl=False)
+    greeted.sort(key=growth.__getitem__)
+    return [scans[1][ends] for ends in greeted[: len(ways)]]
 
 
-def tune_on_host(group: dist.ProcessGroup | None, device: torch.device) -> None:
-    """Collective. Tunes the store and the gloo backend of a group that torch has made."""
+def adopt_gloo(backends: Sequence[Any], secret: Secret, timeout: timedelta) -> list[Handle]:
+    """Collective. Checks, finds and tunes the sockets of gloo backends with the same ranks, in one
+    round trip. Returns their listeners. After a failure the backends are disconnected, so that no
+    rank waits for this one.
+
+    Raises:
+        PermissionError: if a peer does not prove `secret`, or a link is open to others.
+    """
+    try:
+        found = _greet(backends, secret, timeout)
+        disconnect_sockets_with(backends[0], handles := [each.handle for each in found])
+        if refusal := _refusal(found):
+            raise PermissionError(f"scape: {refusal}")
+    except (PermissionError, RuntimeError):
+        for backend in backends:
+            disconnect(backend)
+        raise
+    _tune(found, timeout, nccl=False)
+    return listeners.behind(handles)
+
+
+def tune_on_host(group: dist.ProcessGroup | None) -> None:
+    """Collective. Tunes the store of a group that torch has made, and adopts its gloo backend."""
     group = group or dist.group.WORLD
     if not is_first(group, "host"):
         return
-    keep_store_alive(c10d.store_of(group), c10d.group_timeout(group, device))
+    keep_store_alive(store := c10d.store_of(group))
     if "cpu:gloo" in dist.get_backend_config(group):
         backend = c10d.unwrapped_backend(group, torch.device("cpu"))
-        try:
-            tune_gloo(backend)
-        except RuntimeError:
-            disconnect(backend)  # so that no rank waits for this one's greeting
-            raise
+        _done[group].add(backend)  # This Python object is the weak key of its sockets.
+        secret = Secret().only_for(ticket_in(store))
+        found = adopt_gloo([backend], secret, c10d.timeout_of(backend.options))
+        listeners.close_for(group, backend, found)
 
 
 def _key(source: Address, target: Address) -> bytes:
@@ -198,22 +238,31 @@ def tune_nccl(
     gather: Callable[[bytes], Collection[bytes]],
 ) -> None:
     """Collective. Tunes the NCCL sockets that lead to other ranks of `group`. `gather` must
-    all-gather a byte string over that group.
+    all-gather a byte string over that group. Raises PermissionError on all ranks if their secrets
+    differ, or a link is open to others.
     """
-    found = connections("nccl")
+    found, rank = connections("nccl"), dist.get_rank(group)
     wanted = {_key(peer, own): each for (own, peer), each in found.items()}
-    every = [*gather(b"".join(_key(*ends) for ends in found))]
-    del every[dist.get_rank(group)]
-    keys = (key for theirs in every for (key,) in _KEY.iter_unpack(theirs))
-    _tune((wanted[key] for key in keys if key in wanted), c10d.group_timeout(group, device))
+    ours = b"".join(_key(*ends) for ends in found)
+    # The ranks of a standalone group have proved their secret to its store.
+    secret = Secret() if link_of(group) is None else Secret("", "")
+    linked = []
+    for peer, message in enumerate(gather(secret.sign(rank, ours) + ours)):
+        proof, theirs = message[: trust.PROOF_BYTES], message[trust.PROOF_BYTES :]
+        if not secret.has_signed(proof, peer, theirs):
+            raise _stranger(peer)
+        if peer != rank:
+            linked += [wanted[key] for (key,) in _KEY.iter_unpack(theirs) if key in wanted]
+    if refusal := max(gather((_refusal(linked) or "").encode())):
+        raise PermissionError(f"scape: {refusal.decode()}")
+    _tune(linked, c10d.group_timeout(group, device))
 
 
 @contextmanager
-def tuning_new(timeout: timedelta, style: str = "nccl") -> Iterator[None]:
-    """Tunes the sockets that "nccl" or "gloo" opens within the block. NCCL connects when a group is
-    created, and when it first runs each kind of collective.
+def tuning_new(timeout: timedelta) -> Iterator[None]:
+    """Tunes the sockets that NCCL opens within the block. It connects when a group is created, and
+    when it first runs each kind of collective.
     """
     before = connections()
     yield
-    new = [each for ends, each in connections(style).items() if ends not in before]
-    _tune(new, timeout, nccl=style == "nccl")
+    _tune([each for ends, each in connections("nccl").items() if ends not in before], timeout)

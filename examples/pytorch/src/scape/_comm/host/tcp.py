@@ -18,6 +18,8 @@ SWITCH = "SCAPE_BBR"
 LONG_SECONDS = 0.001
 PROBES = 127  # the most unanswered keepalive probes that Linux allows
 PROBE_SECONDS = 2, 30  # the shortest and the longest interval between keepalive probes
+# The TCP user timeout of store connections. Regrouping needs the store even after a long outage.
+STORE_PATIENCE_MS = 24 * 3600 * 1000
 ADVICE = (
     "sysctl -w net.ipv4.tcp_congestion_control=bbr net.ipv4.tcp_slow_start_after_idle=0 "
     "net.ipv4.tcp_rmem='4096 131072 134217728' net.ipv4.tcp_wmem='4096 16384 134217728'"
@@ -137,6 +139,14 @@ def keep_alive(connection: socket.socket, timeout: float) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, seconds)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, seconds)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+
+def outlast_outages(connection: socket.socket) -> None:
+    """Keeps a store's connection open through idle times and outages. Probes from one end are
+    enough to keep a firewall from dropping it."""
+    if sys.platform == "linux":
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, STORE_PATIENCE_MS)
+        keep_alive(connection, STORE_PATIENCE_MS / 1000)
 
 
 def tune(connection: socket.socket, timeout: float) -> bool:

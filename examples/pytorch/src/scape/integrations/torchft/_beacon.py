@@ -4,37 +4,24 @@
 The Lighthouse cannot tell a suspended process from one that has exited. A beacon can, because the
 kernel accepts connections for the former and refuses them for the latter. There are two ports
 because another program may later reuse one of them, but hardly both. The first port also answers
-handover requests, each one line of JSON. A beacon's address is written "host,port,port".
+handover requests, each one line of JSON, from those who prove the secret. The second never sends or
+reads a byte. A beacon's address is written "host,port,port".
 """
 
 from __future__ import annotations
 
 import json
-import os
 import socket
-import threading
-import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from ..._frameworks import descriptors, door, trust
 from .network import PROBE_SECONDS
 
 LONGEST_LINE = 1 << 20
 KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}
 _BAD_LINE = (OSError, ValueError, RecursionError)
-
-_listeners: weakref.WeakSet[socket.socket] = weakref.WeakSet()
-
-
-def _close_inherited() -> None:
-    """Closes the beacon's sockets in a forked child. Otherwise a data loader's worker that outlives
-    its replica would make the replica look alive."""
-    for listener in [*_listeners]:
-        listener.close()
-
-
-os.register_at_fork(after_in_child=_close_inherited)
 
 
 def _send(connection: socket.socket, value: object) -> None:
@@ -55,42 +42,39 @@ class Beacon:
     """This replica's two listening ports. They are reserved at once, but refuse connections until
     open() is called."""
 
-    def __init__(self, address: str, answer: Callable[[Any], object]) -> None:
+    def __init__(self, address: str, secret: trust.Secret, answer: Callable[[Any], object]) -> None:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         self._sockets = [socket.socket(family), socket.socket(family)]
         for each in self._sockets:
             each.bind((address, 0))
-            _listeners.add(each)
+            # A data loader's worker that outlives its replica would make it look alive.
+            descriptors.keep_from_children(descriptors.handle_of(each.fileno()))
         self.ports: list[int] = [each.getsockname()[1] for each in self._sockets]
-        self._answer, self._closed = answer, threading.Event()
-        self._thread = threading.Thread(target=self._serve, name="scape-beacon", daemon=True)
+        self._secret, self._answer = secret, answer
+        self._door: door.Door | None = None
 
     def open(self) -> None:
-        if self._thread.ident is None:
+        if self._door is None:
             for each in self._sockets:
                 each.listen(socket.SOMAXCONN)
-                each.settimeout(PROBE_SECONDS)
-            self._thread.start()
+            self._door = door.Door(self._sockets[0], self._secret, self._serve)
 
     def close(self) -> None:
-        self._closed.set()
-        if self._thread.ident is not None:
-            with suppress(OSError):
-                self._sockets[0].shutdown(socket.SHUT_RDWR)  # Wakes the thread from accept().
-            self._thread.join()
+        if self._door is not None:
+            self._door.close()
         for each in self._sockets:
             each.close()
 
-    def _serve(self) -> None:
-        while not self._closed.wait(0.001):
-            with suppress(*_BAD_LINE), self._sockets[0].accept()[0] as connection:
-                connection.settimeout(PROBE_SECONDS)
-                _send(connection, self._answer(_receive(connection)))
+    def _serve(self, connection: socket.socket) -> None:
+        with suppress(*_BAD_LINE):
+            connection.settimeout(PROBE_SECONDS)
+            _send(connection, self._answer(_receive(connection)))
 
 
-def ask(beacon: str, question: object) -> Any:
+def ask(beacon: str, secret: trust.Secret, question: object) -> Any:
     """Sends `question` to a peer's beacon. Returns the answer, or None if there is none."""
     with suppress(*_BAD_LINE), _connect(beacon, 0) as connection:
+        door.enter(connection, secret)
         _send(connection, question)
         return _receive(connection)
     return None

@@ -24,6 +24,11 @@ from ..._torch import internals
 
 Weights = Callable[[], Sequence[torch.Tensor]]
 
+PICKLE_ADVICE = (
+    "return plain data from state_dict(), allow its classes with "
+    "torch.serialization.add_safe_globals, or give Membership allow_pickle=True"
+)
+
 
 def _on_own_device(storage: Any, location: str) -> Any:
     return storage.cuda() if location.startswith("cuda") else storage
@@ -196,7 +201,4 @@ class Decoder(plain.Decoder):
         try:
             return plain.load_tensors(data, _on_own_device)
         except ValueError as error:
-            raise ValueError(
-                "theirs needs pickle, and this one does not; return plain data from state_dict(), "
-                "or allow its classes with torch.serialization.add_safe_globals"
-            ) from error
+            raise ValueError(f"theirs needs pickle; {PICKLE_ADVICE}") from error

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from ..._frameworks import trust
 from . import _beacon, network
 from . import _roster as roster
 from ._lighthouse import Lighthouse
@@ -27,13 +28,13 @@ def unpack(message: object) -> list[Report]:
     return roster.in_order(filter(None, (decode(*entry) for entry in entries)))
 
 
-def _tell(beacons: Sequence[str], reports: Sequence[Report]) -> list[Report]:
-    answers = network.at_once(lambda each: _beacon.ask(each, pack(reports)), beacons)
+def _tell(beacons: Sequence[str], secret: trust.Secret, reports: Sequence[Report]) -> list[Report]:
+    answers = network.at_once(lambda each: _beacon.ask(each, secret, pack(reports)), beacons)
     return roster.in_order(report for answer in answers for report in unpack(answer))
 
 
-def collect(beacons: Sequence[str], names: Sequence[str]) -> list[Report]:
-    return [report for report in _tell(beacons, []) if report.name in names]
+def collect(beacons: Sequence[str], names: Sequence[str], secret: trust.Secret) -> list[Report]:
+    return [report for report in _tell(beacons, secret, []) if report.name in names]
 
 
 def is_outdated(members: Sequence[Report], lighthouse: Lighthouse) -> bool:
@@ -43,7 +44,7 @@ def is_outdated(members: Sequence[Report], lighthouse: Lighthouse) -> bool:
     return bool(notes and notes.lacks(members) and not notes.is_behind(members))
 
 
-def propose(members: Sequence[Report]) -> bool:
+def propose(members: Sequence[Report], secret: trust.Secret) -> bool:
     """Sends the reports to all `members`, and returns whether all accept the resulting plan."""
     plan = roster.plan_of(members, has_quorum=False)
-    return not roster.missing_from(plan.key, plan.names, _tell(plan.beacons, members))
+    return not roster.missing_from(plan.key, plan.names, _tell(plan.beacons, secret, members))

@@ -58,8 +58,10 @@ def _choose(labels: Sequence[_Label], job: int | None, step: int) -> _Label:
 
 
 class History:
-    def __init__(self, optimizer: SparseOptimizer, objects: Iterable[Stateful]) -> None:
-        self._optimizer, self._objects = optimizer, StateObjects(optimizer, objects)
+    def __init__(
+        self, optimizer: SparseOptimizer, objects: Iterable[Stateful], allow_pickle: bool = False
+    ) -> None:
+        self._optimizer, self._objects = optimizer, StateObjects(optimizer, objects, allow_pickle)
         self._snapshots: list[_Snapshot] = []
         self._arrived: list[tuple[_Label, _Snapshot]] = []
         self._run = _frameworks.run_of(optimizer)

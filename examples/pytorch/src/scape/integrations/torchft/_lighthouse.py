@@ -9,6 +9,8 @@ Until that heartbeat times out, the Lighthouse takes the note for a live replica
 round from which a member is missing. So notes are sent only right after a round or when a replica
 exits, when the missing member's own heartbeat would cause the same delay.
 
+The Lighthouse admits anyone, so reports and notes are signed with the job's secret.
+
 torchft does not document the page's format. A replica therefore trusts the page only if it finds
 its own heartbeat there in the expected format. It uses its real name for this test, because a
 made-up one would delay the next round.
@@ -16,6 +18,7 @@ made-up one would delay the next round.
 
 from __future__ import annotations
 
+import hmac
 import json
 import re
 import time
@@ -27,7 +30,7 @@ from typing import Any, NamedTuple
 
 from torchft.coordination import LighthouseClient
 
-from ..._frameworks import MOST_STEPS_APART
+from ..._frameworks import MOST_STEPS_APART, trust
 from . import _roster as roster
 from . import network
 from ._report import FORMAT, HOST, Report, decode
@@ -41,23 +44,27 @@ CALL_PERIODS = 8
 PLAN_SECONDS = 15.0
 # The limit on the Lighthouse's outgoing traffic for rounds, over all replicas.
 BYTES_PER_SECOND = 6e6 / 8
-FRAMING_BYTES = 20  # The estimated protocol overhead per report.
+FRAMING_BYTES = 65  # The estimated size of a report's signature and protocol overhead.
 NOTE_SECONDS = 2.0  # The interval at which a replica resends the note about its group.
 LONGEST_PAGE = 1 << 26
 
 _COUNT = r"(\d{1,19})"
 _BEACON = rf"{HOST},\d{{1,5}},\d{{1,5}}"
 _SEEN = r": seen (\d+(?:\.\d+)?)s ago"
-_GROUP = re.compile(rf"scape group {_COUNT} {_COUNT}((?: {_BEACON})+){_SEEN}")
-_FAREWELL = re.compile(rf"scape left ({_BEACON}) {_COUNT}: seen")
+_SIGNED = r"scape ([0-9a-f]+) "
+_GROUP = re.compile(rf"{_SIGNED}(group {_COUNT} {_COUNT}((?: {_BEACON})+)){_SEEN}")
+_FAREWELL = re.compile(rf"{_SIGNED}(left ({_BEACON}) {_COUNT}): seen")
+_PROOF = "proof"  # The key of a report's signature in a participant's `data`.
 
 
 class Round(NamedTuple):
     """The Lighthouse's answer to one quorum request. `reports` has the replicas' well-formed
-    reports, in the rank order that a new group would have."""
+    reports, in the rank order that a new group would have. `strangers` has those that are not
+    signed with this replica's secret."""
 
     reports: list[Report]
     quorum_id: int
+    strangers: list[Report]
 
 
 class Notes(NamedTuple):
@@ -88,18 +95,42 @@ class Notes(NamedTuple):
         return self.lacks(reports) and any(r.has_joined and r.step > reached for r in reports)
 
 
-def round_of(participants: Sequence[Any], quorum_id: int) -> Round:
+def _proof(secret: trust.Secret, *said: object) -> str:
+    return secret.sign("lighthouse", json.dumps(said, sort_keys=True)).hex()
+
+
+def _is_proved(proof: object, secret: trust.Secret, *said: object) -> bool:
+    return hmac.compare_digest(ascii(proof), ascii(_proof(secret, *said)))
+
+
+def signed_report(name: str, values: object, secret: trust.Secret) -> dict[str, Any]:
+    return {FORMAT: values, _PROOF: _proof(secret, name, values)}
+
+
+def signed_note(text: str, secret: trust.Secret) -> str:
+    return f"scape {_proof(secret, text)} {text}"
+
+
+def round_of(participants: Sequence[Any], quorum_id: int, secret: trust.Secret) -> Round:
     data = {p.replica_id: p.data for p in participants if isinstance(p.data, dict)}
-    reports = (decode(name, each.get(FORMAT)) for name, each in data.items())
-    return Round(roster.in_order(filter(None, reports)), quorum_id)
+    reports, strangers = list[Report](), list[Report]()
+    for name, each in data.items():
+        if report := decode(name, values := each.get(FORMAT)):
+            is_ours = _is_proved(each.get(_PROOF), secret, name, values)
+            (reports if is_ours else strangers).append(report)
+    return Round(roster.in_order(reports), quorum_id, strangers)
 
 
-def notes_in(page: str) -> Notes:
-    found = _GROUP.findall(page)
+def notes_in(page: str, secret: trust.Secret) -> Notes:
+    def proved(pattern: re.Pattern[str]) -> list[list[str]]:
+        every = pattern.findall(page)
+        return [rest for proof, text, *rest in every if _is_proved(proof, secret, text)]
+
+    found = proved(_GROUP)
     groups = ((-int(formed), float(age), int(step), who) for formed, step, who, age in found)
     _, age, step, beacons = min(groups, default=(0, 0.0, 0, ""))
     group = beacons.split()
-    left = {beacon: int(saved) for beacon, saved in _FAREWELL.findall(page) if beacon in group}
+    left = {beacon: int(saved) for beacon, saved in proved(_FAREWELL) if beacon in group}
     return Notes(group, age, left, step)
 
 
@@ -114,8 +145,8 @@ class Lighthouse:
         outages: how often the connection has failed, as it does when the Lighthouse restarts.
     """
 
-    def __init__(self, url: str, timeout: float) -> None:
-        self._url, self.outages = url, 0
+    def __init__(self, url: str, secret: trust.Secret, timeout: float) -> None:
+        self._url, self._secret, self.outages = url, secret, 0
         self._client: Any = None
         self._asking: Any = None  # The client with a pending quorum request, if any.
         # Stay well below `timeout`, because the lease runs from the start of a request.
@@ -155,14 +186,15 @@ class Lighthouse:
                 # timed out. The others would then form a group that this replica never hears of.
                 patience += timedelta(seconds=self._plan_seconds)
             self._asking = client
-            quorum = client.quorum(own.name, patience, data={FORMAT: own.encode()})
+            data = signed_report(own.name, own.encode(), self._secret)
+            quorum = client.quorum(own.name, patience, data=data)
         except RuntimeError:
             self._note_outage()
             raise
         finally:
             self._asking = None
         self._name = own.name
-        found = round_of(quorum.participants, quorum.quorum_id)
+        found = round_of(quorum.participants, quorum.quorum_id, self._secret)
         self._sizes, self._answered = [*map(_size, found.reports)], time.monotonic()
         self._milliseconds = quorum.created.seconds * 1000 + quorum.created.nanos // 10**6
         return found
@@ -181,14 +213,15 @@ class Lighthouse:
         was formed, because a replica that was suspended may resend the note of an old group."""
         if plan.key != self._key:
             self._key, self._next_note = plan.key, 0.0
-            self._note = f"scape group {self._milliseconds} {plan.step} {' '.join(plan.beacons)}"
+            text = f"group {self._milliseconds} {plan.step} {' '.join(plan.beacons)}"
+            self._note = signed_note(text, self._secret)
         if time.monotonic() >= self._next_note:
             self._next_note = time.monotonic() + NOTE_SECONDS
             self.beat(self._note)
 
     def note_farewell(self, beacon: str, step: int) -> None:
         if self._note:
-            self.beat(f"scape left {beacon} {step}")
+            self.beat(signed_note(f"left {beacon} {step}", self._secret))
 
     def notes(self) -> Notes | None:
         """Reads the notes from the status page, or returns None if it cannot be fetched or parsed.
@@ -199,7 +232,7 @@ class Lighthouse:
             if (response := connection.getresponse()).status == 200:
                 page = response.read(LONGEST_PAGE).decode(errors="replace")
                 if re.search(re.escape(self._name) + _SEEN, page):
-                    return notes_in(page)
+                    return notes_in(page, self._secret)
         return None
 
     def close(self) -> None:

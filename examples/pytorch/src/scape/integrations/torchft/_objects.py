@@ -8,7 +8,6 @@ max_grad_norm and the options of the parameter groups.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -22,7 +21,7 @@ from torch.amp import GradScaler
 from ... import _frameworks
 from ..._torch import scaler as scaler_internals
 from ...optimizer import SparseOptimizer
-from ._copies import Copy, Decoder, Encoder, needs_pickle
+from ._copies import PICKLE_ADVICE, Copy, Decoder, Encoder, needs_pickle
 
 # Limits on the search for GradScalers inside the objects, which may hold a whole data set.
 _SEARCH_DEPTH, _SEARCH_WIDTH = 3, 64
@@ -46,14 +45,6 @@ def checked(objects: Iterable[Stateful]) -> list[Stateful]:
                 "load_state_dict()"
             )
     return objects
-
-
-def warn_of_pickle(what: str) -> None:
-    warnings.warn(
-        f"scape: {what} needs pickle, so whoever can join the run can run code on this replica; "
-        "keep it to plain data and tensors",
-        stacklevel=2,
-    )
 
 
 def _scalers_in(value: object, depth: int = _SEARCH_DEPTH) -> Iterator[GradScaler]:
@@ -110,7 +101,9 @@ class StateObjects:
             because all of them align themselves with the optimizer's step.
     """
 
-    def __init__(self, optimizer: SparseOptimizer, objects: Iterable[Stateful]) -> None:
+    def __init__(
+        self, optimizer: SparseOptimizer, objects: Iterable[Stateful], allow_pickle: bool = False
+    ) -> None:
         given = checked(objects)
         self._optimizer, self._optimizers = optimizer, _frameworks.stepped_by(optimizer)
         self.classes = f"[{', '.join(type(each).__name__ for each in given)}]"
@@ -124,11 +117,12 @@ class StateObjects:
         for i, each in enumerate(() if self.follows_step else self._optimizers):
             self._named[f"the options of optimizer {i}"] = _Options(each)
         self._scalers = {s for each in given for s in _scalers_in(each) if s.is_enabled()}
-        self._pickled: set[str] = set()
+        self._allows_pickle = self._is_checked = allow_pickle
 
     def read(self) -> list[Encoder]:
         """Encodes each object's state_dict(). This does not synchronize with the GPU, unless one of
-        those state_dict() methods does."""
+        those state_dict() methods does. The first call raises TypeError if one needs pickle, and
+        that is not allowed."""
         numbers: set[int] = set()
         with self._without_optimizers() as stack:
             for scaler in self._scalers:
@@ -138,19 +132,22 @@ class StateObjects:
                     _overriding(scaler, **{k: partial(found.get, k) for k in found})
                 )
             states = [(each, each.state_dict()) for each in self._named.values()]
-        return [Encoder(state, partial(self._weights_for, each), numbers) for each, state in states]
+        own = [Encoder(state, partial(self._weights_for, each), numbers) for each, state in states]
+        if not self._is_checked:
+            self._expect_plain(own)
+            self._is_checked = True
+        return own
 
     def load(self, copies: Sequence[Copy]) -> None:
         """Raises ValueError if an object cannot load its copy."""
         own = self.read()
-        self._note_pickled(own)
         with self._without_optimizers() as stack:
             for scaler in self._scalers:
                 scaler_internals.forget_step(scaler)
                 load = partial(_load_unless_disabled, scaler.load_state_dict)
                 stack.enter_context(_overriding(scaler, load_state_dict=load))
             for (name, each), copy, present in zip(self._named.items(), copies, own):
-                how = self._weights_for(each), present.sharded, name in self._pickled
+                how = self._weights_for(each), present.sharded, self._allows_pickle
                 try:
                     each.load_state_dict(Decoder(copy, *how).state_dict())
                 except torch.cuda.OutOfMemoryError:
@@ -175,14 +172,12 @@ class StateObjects:
                 scaler, self._optimizer, _frameworks.device_of(self._optimizer)
             )
 
-    def _note_pickled(self, own: Sequence[Encoder]) -> None:
-        """Records which objects need pickle on this rank, and warns once about each. A peer's copy
-        is unpickled only for these objects, so a peer cannot turn unpickling on."""
+    def _expect_plain(self, own: Sequence[Encoder]) -> None:
         for name, state in zip(self._named, own):
-            held = next((held for held in state.objects if needs_pickle(held.value)), None)
-            if held is not None and name not in self._pickled:
-                self._pickled.add(name)
-                warn_of_pickle(f"the {type(held.value).__name__} in {name}")
+            if held := next((held for held in state.objects if needs_pickle(held.value)), None):
+                raise TypeError(
+                    f"scape: the {type(held.value).__name__} in {name} needs pickle; {PICKLE_ADVICE}"
+                )
 
     def _without_optimizers(self) -> ExitStack:
         stack = ExitStack()

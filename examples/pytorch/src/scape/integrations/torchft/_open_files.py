@@ -3,14 +3,12 @@
 
 from __future__ import annotations
 
-import os
-import resource
-from contextlib import suppress
+from ..._frameworks import descriptors, guarded_store
 
 PLENTY = 256  # If the limit on open files allows this many replicas, it is treated as unlimited.
 # File descriptors reserved for the listeners and event loops of the stores, the process groups and
 # the Lighthouse's client.
-OWN_FILES = 48
+OWN_FILES = 80
 
 
 def room(groups: int, group_ranks: int, replica_ranks: int) -> tuple[int, str]:
@@ -22,15 +20,10 @@ def room(groups: int, group_ranks: int, replica_ranks: int) -> tuple[int, str]:
     """
     # During a regroup, the old and the new groups and stores are open at the same time. Probing a
     # replica takes one more socket.
-    per_replica = 2 * (groups * group_ranks + replica_ranks) + 1
-    used = len(os.listdir("/dev/fd")) + OWN_FILES
-    wanted = used + PLENTY * per_replica
-    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    soft, hard = (wanted if x == resource.RLIM_INFINITY else min(x, wanted) for x in limits)
-    if soft < hard:
-        with suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, limits[1]))
-            soft = hard
+    store_files = guarded_store.FILES_PER_CLIENT * replica_ranks
+    per_replica = 2 * (groups * group_ranks + store_files) + 1
+    used = descriptors.in_use() + OWN_FILES
+    soft = descriptors.raise_limit(used + PLENTY * per_replica)
     return (soft - used) // per_replica, (
         f"scape: the limit on open files is {soft}, expected at least {used} and {per_replica} "
         "more for each replica; raise it with ulimit -n"

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-FORMAT = "scape 2"  # The key under which a report is stored in a quorum participant's `data`.
+FORMAT = "scape 3"  # The key under which a report is stored in a quorum participant's `data`.
 HOST = r"[\w.:%-]{1,253}"
 
 

@@ -15,6 +15,8 @@ from ..._frameworks import MOST_STEPS_APART
 from ._report import Report, digest
 from ._retries import MOST_DOUBLINGS
 
+MOST_REPLICAS = 64
+
 
 class Plan(NamedTuple):
     """Describes a new group. Its first member hosts the TCPStore, and leaving members come last.
@@ -64,6 +66,11 @@ def ruling_kind(reports: Sequence[Report]) -> str:
     return max(dict.fromkeys(report.kind for report in reports), key=weight)
 
 
+def is_on_anothers_lighthouse(reports: Sequence[Report], strangers: Sequence[Report]) -> bool:
+    """Returns whether replicas with another secret are training, and none with this one has."""
+    return any(r.groups for r in strangers) and not any(r.has_joined or r.groups for r in reports)
+
+
 def difference(own: Mapping[str, str], theirs: Mapping[str, str]) -> str:
     for what in {**own, **theirs}:
         if own.get(what) != theirs.get(what):
@@ -93,6 +100,8 @@ def refusals(reports: Sequence[Report]) -> dict[str, str]:
         full = next((r for r in (report, *admitted) if 0 < r.room <= len(admitted)), None)
         if reason := _other_total(report, model):
             found[report.name] = reason
+        elif len(admitted) >= MOST_REPLICAS:
+            found[report.name] = f"the run already has the most replicas, {MOST_REPLICAS}"
         elif full is not None:
             found[report.name] = (
                 f"the limit on open files of the replica {full.name} allows only {full.room} "

@@ -34,6 +34,7 @@ BEAT_SECONDS = 0.1
 # How long a leaving replica waits for a quorum before it hands its state over without one. This
 # exceeds the Lighthouse's default heartbeat timeout.
 QUORUM_SECONDS = 6.0
+SECRET_NAMES = f"{_frameworks.trust.SECRET} or {_frameworks.trust.JOB}"
 
 log = logging.getLogger("scape")
 
@@ -61,7 +62,7 @@ def _failure(reason: str) -> Ended:
 class _Group(NamedTuple):
     offer: Offer
     lifeline: _frameworks.Lifeline
-    server: object  # Keeps the group's TCPStore server alive, if this replica hosts it.
+    server: object  # Keeps the group's store alive, if this replica hosts it.
 
 
 class Delegate:
@@ -76,6 +77,7 @@ class Delegate:
         self,
         lighthouse: str,
         address: str,
+        secret: _frameworks.trust.Secret,
         kind: dict[str, str],
         timeout: float,
         on_cut: Callable[[int], None],
@@ -89,9 +91,9 @@ class Delegate:
             room: the most replicas that the limit on open files allows, or 0 if it is no concern.
         """
         self._address, self._facts, self._timeout, self._on_cut = address, kind, timeout, on_cut
-        self._lighthouse = Lighthouse(lighthouse, timeout)
+        self._secret, self._lighthouse = secret, Lighthouse(lighthouse, secret, timeout)
         self._lookout, self._retries = Lookout(self._lighthouse, timeout), Retries(timeout)
-        self._beacon = Beacon(address, self._answer_peer)
+        self._beacon = Beacon(address, secret, self._answer_peer)
         # The name begins with the time, so that newcomers sort in the order of their start.
         name = f"{time.time_ns() // 10**6:x}-{secrets.token_hex(3)}@{address}"
         self._report = Report(name, room=room, ports=self._beacon.ports)
@@ -105,7 +107,7 @@ class Delegate:
         # The last round's reports from replicas that share this one's settings and are not refused.
         self._alike: list[Report] = []
         self._offers = self._outages = self._backoffs = 0
-        self._finishers = set[str]()
+        self._finishers, self._ignored = set[str](), set[str]()
         self._is_done = self._is_awaited = self._is_asking = self._has_news = False
         self._has_lapsed = False  # Whether the lease has expired since the last offer.
         self._maybe_outdated_until = self._backoff_until = 0.0
@@ -133,13 +135,13 @@ class Delegate:
     def ask(self, failed: bool, leaving: bool, done: bool, step: int = 0) -> None:
         """Announces that this replica is waiting for a new group; answer() returns the outcome.
         `done` says that the replica has taken its last step."""
-        server = network.new_store(self._address)
+        server = network.new_store(self._address, self._secret)
         with self._changed:
             if failed:
                 self._cut(self._offers, "a step or a change of members has failed")
             report = self._report
             report.kind, report.step = digest(sorted(self._facts.items())), step
-            report.store, report.leaving = server.port, leaving
+            report.store, report.leaving = server.door.port, leaving
             report.finished, report.probed, report.unreachable = False, "", 0
             report.found_last_group = report.same_members = False
             report.timed_out = failed and self._retries.has_timed_out() and not self._has_lapsed
@@ -176,13 +178,13 @@ class Delegate:
                 return True
         if is_saved and not self._is_ahead():
             return False
-        members = _handover.collect(last.beacons, last.names)
+        members = _handover.collect(last.beacons, last.names, self._secret)
         if not all(report.store for report in members):
             return not any(report.saves for report in members)
         if _handover.is_outdated(members, self._lighthouse):
             return False
         is_first = own.name == next((r.name for r in members if r.leaving), None)
-        if is_first and not _handover.propose(members):
+        if is_first and not _handover.propose(members, self._secret):
             with self._changed:
                 self._cut(self._offers, "a replica has not followed the plan for a handover")
         return True
@@ -284,6 +286,12 @@ class Delegate:
             self._report.current = False
         self._report.seen = quorum_id
 
+    def _note_strangers(self, strangers: list[Report]) -> None:
+        hosts = {report.host for report in strangers}
+        if new := ", ".join(sorted(hosts - self._ignored)):
+            log.warning("scape: ignoring replicas on %s, whose %s differs", new, SECRET_NAMES)
+        self._ignored = hosts
+
     def _watch_groups(self, reports: list[Report]) -> None:
         """Closes each group that has lost a member, and updates `wants_change`."""
         is_watched = time.monotonic() > self._unwatched_until and not self._report.saves
@@ -361,6 +369,7 @@ class Delegate:
         """Processes one round of reports. Returns None, or a function with blocking network calls
         that the caller must run after releasing the lock."""
         self._note_gaps(own, heard.quorum_id)
+        self._note_strangers(heard.strangers)
         self._retries.note_round([report.name for report in heard.reports])
         alike = [report for report in heard.reports if report.kind == own.kind]
         explains = len(alike) < len(heard.reports) and alike[0].name == own.name
@@ -371,7 +380,9 @@ class Delegate:
         has_ended = self._has_ended(alike)
         if not own.store or own.store != self._report.store:
             return None
-        if own.kind != (kind := roster.ruling_kind(heard.reports)):
+        if roster.is_on_anothers_lighthouse(heard.reports, heard.strangers):
+            self._refuse(f"its {SECRET_NAMES} is not that of the replicas that are training")
+        elif own.kind != (kind := roster.ruling_kind(heard.reports)):
             if facts := next((r.facts for r in heard.reports if r.kind == kind and r.facts), None):
                 self._refuse(roster.difference(self._facts, facts))
         elif own.name in refused:
@@ -492,7 +503,8 @@ class Delegate:
         ):
             return
         stores = {r.name: (r.host, r.store) for r in reports if r.name != own.name}
-        unreachable = sum(1 << names.index(name) for name in network.unreachable(stores))
+        silent = network.unreachable(stores, self._secret)
+        unreachable = sum(1 << names.index(name) for name in silent)
         with self._changed:
             own.probed, own.unreachable = roster.stores_key(reports, quorum_id), unreachable
             own.found_last_group = self._joined is not None and {*self._joined.names} <= {*names}

@@ -34,11 +34,13 @@ TOTAL = "the total of steps()"
 WAIT_SECONDS = 0.5
 
 
-def _check_arguments(optimizer: object, run: object, timeout: object) -> None:
+def _check_arguments(optimizer: object, run: object, timeout: object, secret: object) -> None:
     if not isinstance(optimizer, SparseOptimizer):
         raise TypeError(f"scape: optimizer is a {type(optimizer).__name__}, expected scape's")
     if not isinstance(run, str):
         raise TypeError(f"scape: run is {run!r}, expected a name")
+    if not (secret is None or isinstance(secret, str)):
+        raise TypeError(f"scape: secret is a {type(secret).__name__}, expected a text")
     if isinstance(timeout, bool) or not isinstance(timeout, Real):
         raise TypeError(f"scape: timeout is {timeout!r}, expected a number of seconds")
     if not 1 <= float(timeout) < math.inf:
@@ -78,6 +80,10 @@ class Membership:
         address: the local address on which this rank listens. By default it is the address through
             which this machine reaches the Lighthouse.
         pg_options: NCCL's settings for the groups between the replicas. CPUs ignore them.
+        secret: a text that all replicas share, by default the environment variable SCAPE_SECRET.
+            Replicas prove it to each other before any state moves. It may be empty on loopback.
+        allow_pickle: whether values in `state` may travel as pickles, which lets any replica run
+            code on the others. Otherwise they must load with torch's `weights_only`.
 
     Attributes:
         rank, size: this replica's index and the number of replicas; 0 and 1 until it has joined.
@@ -90,6 +96,7 @@ class Membership:
     Raises:
         ConnectionError: if no Lighthouse answers within the timeout.
         RuntimeError: if the limit on open files is too low.
+        ValueError: if `address` is not loopback, and the secret is empty.
     """
 
     def __init__(
@@ -102,13 +109,18 @@ class Membership:
         state: Iterable[Stateful] = (),
         address: str | None = None,
         pg_options: dist.ProcessGroupNCCL.Options | None = None,
+        secret: str | None = None,
+        allow_pickle: bool = False,
     ) -> None:
-        _check_arguments(optimizer, run, timeout)
+        _check_arguments(optimizer, run, timeout, secret)
         self._pg_options = _frameworks.checked_options("scape: pg_options", pg_options)
         endpoint = network.endpoint_of(lighthouse)
-        self._state = History(optimizer, state)
+        self._state = History(optimizer, state, allow_pickle)
         self._address = network.address_towards(*endpoint) if address is None else address
-        network.listen_on(self._address).close()
+        self._secret = _frameworks.trust.Secret(secret)
+        with network.listen_on(self._address) as trial:
+            self._secret.expect_for(trial.getsockname()[0])
+        _frameworks.trust.is_network_trusted()  # It raises if the variable is invalid.
         self._optimizer, self._run, self._timeout = optimizer, run, float(timeout)
         self._device = _frameworks.carrier_of(optimizer)
         if pg_options is not None and self._device.type != _frameworks.device_of(optimizer).type:
@@ -150,7 +162,7 @@ class Membership:
         error = None
         if dist.get_rank() == 0:
             try:
-                how = self._address, kind, self._timeout, self._relay.announce
+                how = self._address, self._secret, kind, self._timeout, self._relay.announce
                 self._delegate = Delegate(
                     lighthouse, *how, room if room < _open_files.PLENTY else 0
                 )
@@ -221,7 +233,9 @@ class Membership:
         means that all replicas have finished, and True that the loop must continue from `step`.
 
         Raises:
-            ValueError: if this replica is refused because its model, options or run differ.
+            ValueError: if this replica is refused because its model, options, run or secret
+                differ.
+            TypeError: if a value in `state` needs pickle, which is not allowed.
             RuntimeError: if one of this replica's ranks is lost, the others have finished without
                 it, it is dropped for Infs or NaNs, the run keeps skipping steps, or a step or a
                 regroup keeps failing although no replica is lost.
@@ -378,7 +392,7 @@ class Membership:
         plan, timeout = offer.plan, timedelta(seconds=self._timeout * 2**offer.plan.doublings)
         lifeline = (self._delegate or self._relay).lifeline(offer)
         with _frameworks.explain_errors():
-            store = lifeline.run(lambda: network.open_store(*plan.store, timeout))
+            store = lifeline.run(lambda: network.open_store(*plan.store, self._secret, timeout))
         ranks, replicas, width = self._ranks, len(plan.names), dist.get_world_size()
         return _frameworks.connect(
             dist.PrefixStore(f"{plan.key} {ranks[0]}", store),
@@ -393,7 +407,7 @@ class Membership:
             options=_frameworks.inherited(self._pg_options),
         )
 
-    def _succeeds(self, offer: Offer, error: PeerError | None) -> bool:
+    def _succeeds(self, offer: Offer, error: Exception | None) -> bool:
         """Returns whether `error` is None on all ranks of this replica. A rank with an error closes
         the offered group, so that its peers stop waiting. Collective within the replica."""
         if error is not None:
@@ -419,7 +433,7 @@ class Membership:
             return self._succeeds(offer, None)
         try:
             group = self._connect(offer)
-        except PeerError as error:
+        except (PeerError, PermissionError) as error:
             return self._succeeds(offer, error)
         if not self._succeeds(offer, None):
             return False

@@ -3,19 +3,25 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 import torch.distributed as dist
 
+from ..._frameworks import addresses, door, guarded_store, trust
+
 T = TypeVar("T")
 
 # Timeout for connecting to a peer. It allows for a lost SYN, which TCP resends after one second.
 PROBE_SECONDS = 2.5
+
+log = logging.getLogger("scape")
 
 
 def endpoint_of(lighthouse: object) -> tuple[str, int]:
@@ -32,11 +38,7 @@ def endpoint_of(lighthouse: object) -> tuple[str, int]:
 def address_towards(host: str, port: int) -> str:
     """Returns the local address through which this machine reaches `host`. Sends no packet."""
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
-        family, kind, _, _, target = min(found, key=lambda entry: entry[0] != socket.AF_INET)
-        with socket.socket(family, kind) as probe:
-            probe.connect(target)
-            return str(probe.getsockname()[0])
+        return addresses.towards(host, port)
     except OSError as error:
         raise ConnectionError(f"scape: no route to the Lighthouse at {host} ({error})") from error
 
@@ -47,33 +49,33 @@ def listen_on(address: str) -> socket.socket:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         if socket.getaddrinfo(address, 0, family)[0][4][0] in ("0.0.0.0", "::"):
             raise OSError("the others cannot connect to it")
-        return socket.create_server((address, 0), family=family)
+        return addresses.listen_on(address)
     except (OSError, TypeError) as error:
         raise ValueError(
             f"scape: address is {address!r}, expected one of this machine's ({error})"
         ) from error
 
 
-def new_store(address: str) -> dist.TCPStore:
-    """Starts a TCPStore server that listens only on `address`. If TCPStore made its own socket, it
-    would listen on all interfaces."""
-    listener = listen_on(address)
-    port = listener.getsockname()[1]
-    how = {"is_master": True, "wait_for_workers": False, "master_listen_fd": listener.detach()}
-    return dist.TCPStore(address, port, **how)
+def new_store(address: str, secret: trust.Secret) -> guarded_store.StoreServer:
+    return guarded_store.StoreServer(listen_on(address), secret)
 
 
-def open_store(host: str, port: int, timeout: timedelta) -> dist.TCPStore:
-    """Connects to a TCPStore. Fails quickly if the server is gone, whereas torch alone would retry
+def open_store(host: str, port: int, secret: trust.Secret, timeout: timedelta) -> dist.TCPStore:
+    """Connects to a store. Fails quickly if the server is gone, whereas torch alone would retry
     until the timeout."""
-    if not _reaches((host, port)):
-        raise dist.DistNetworkError(f"the store at {host}:{port} does not answer")
-    return dist.TCPStore(host, port, timeout=timeout)
-
-
-def _reaches(store: Sequence[Any]) -> bool:
     try:
-        socket.create_connection((store[0], store[1]), PROBE_SECONDS).close()
+        admitted = door.knock((host, port), secret, PROBE_SECONDS)
+    except (OSError, ValueError) as error:
+        raise dist.DistNetworkError(f"the store at {host}:{port} fails: {error}") from error
+    return guarded_store.client(admitted, secret, timeout)
+
+
+def _reaches(store: Sequence[Any], secret: trust.Secret) -> bool:
+    try:
+        door.knock((store[0], store[1]), secret, PROBE_SECONDS).close()
+    except PermissionError as error:
+        log.warning("scape: no connection to the replica at %s: %s", store[0], str(error))
+        return False
     except (OSError, ValueError):  # A malformed host name raises ValueError.
         return False
     return True
@@ -84,5 +86,6 @@ def at_once(call: Callable[[Any], T], peers: Sequence[Any]) -> list[T]:
         return [*pool.map(call, peers)]
 
 
-def unreachable(stores: Mapping[str, Sequence[Any]]) -> list[str]:
-    return [name for name, ok in zip(stores, at_once(_reaches, [*stores.values()])) if not ok]
+def unreachable(stores: Mapping[str, Sequence[Any]], secret: trust.Secret) -> list[str]:
+    reached = at_once(partial(_reaches, secret=secret), [*stores.values()])
+    return [name for name, is_reached in zip(stores, reached) if not is_reached]

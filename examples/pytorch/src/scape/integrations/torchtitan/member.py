@@ -19,7 +19,6 @@ from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 from ... import _frameworks
 from ..._torch import internals
 from ..torchft import Membership
-from ..torchft._objects import warn_of_pickle
 from ._cursors import can_run_code
 from .optimizers import Optimizers
 
@@ -61,6 +60,7 @@ class Member:
         )
         named = {**options, "run": f"{options.get('run', '')} ({settings})".lstrip()}
         self._membership = Membership(self._optimizers.sparse, state=[self], **named)
+        self._allows_pickle = bool(options.get("allow_pickle"))
         # Recent states of the data loader, trainer and schedule, keyed by optimizer step.
         self._positions: dict[int, dict[str, Any]] = {}
         # The step whose data the loader yields next, or None before this replica has joined.
@@ -153,10 +153,8 @@ class Member:
         return {"positions": self._positions, "saved_step": self._saved_step}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if can_run_code(state):
-            if not can_run_code(self._positions):
-                raise ValueError("their position in the data needs pickle, and this one does not")
-            warn_of_pickle("the position in the data")
+        if can_run_code(state) and not self._allows_pickle:
+            raise ValueError("their position in the data needs pickle; see allow_pickle")
         self._positions, self._saved_step = state["positions"], state["saved_step"]
 
     def _note_position(self, ahead: int, tokens: int) -> None:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Predicts the address that gloo or NCCL will advertise to its peers; neither has an API for it."""
+"""This host's addresses, and which of them gloo or NCCL will advertise; neither has an API for it."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
+LOOPBACK, LOOPBACK_INTERFACE = "127.0.0.1", "lo"
 SIOCGIFFLAGS, SIOCGIFADDR, IFF_RUNNING = 0x8913, 0x8915, 0x40  # Linux's values for interface ioctls
 NCCL_PREFERENCE = "ib", "^docker,lo,virbr", "docker", "lo", "virbr"
 
@@ -29,6 +30,28 @@ def is_loopback(address: str) -> bool:
 def listen_on(address: str, port: int = 0) -> socket.socket:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     return socket.create_server((address, port), family=family, backlog=socket.SOMAXCONN)
+
+
+def _resolve(host: str, port: int) -> tuple[socket.AddressFamily, tuple[str, int]]:
+    """Returns the host's first address, IPv4 before IPv6."""
+    found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+    family, *_, target = min(found, key=lambda entry: entry[0] != socket.AF_INET)
+    return family, (str(target[0]), port)
+
+
+def towards(host: str, port: int) -> str:
+    """Returns the local address through which this machine reaches `host`. Sends no packet."""
+    family, target = _resolve(host, port)
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect(target)
+        return str(probe.getsockname()[0])
+
+
+def listen_as(host: str, port: int) -> socket.socket:
+    """Listens on the address of `host`, which is this machine. Debian gives a machine's own name a
+    loopback address. Others know that name by another, so all addresses are needed then."""
+    _, (address, _) = _resolve(host, port)
+    return listen_on("" if is_loopback(address) and not is_loopback(host) else address, port)
 
 
 def network_stack() -> str:
@@ -65,7 +88,7 @@ def _of_host_name() -> str:
         for *_, target in socket.getaddrinfo(socket.gethostname(), 0, type=socket.SOCK_STREAM):
             with suppress(OSError), listen_on(str(target[0])):
                 return str(target[0])
-    return "127.0.0.1"
+    return LOOPBACK
 
 
 def _nccl_selects(pattern: str, name: str) -> bool:

@@ -3,22 +3,21 @@
 
 from __future__ import annotations
 
-import os
+import secrets
 import socket
-import threading
 import time
-from contextlib import suppress
 from typing import NamedTuple
 
 from .addresses import listen_on
+from .door import Door, enter
+from .trust import Secret
 
-PINGS = 5
 LONG_BYTES = 1 << 14  # longer than a jumbo frame, so that the probe reveals MTU problems
 
 
 class Endpoint(NamedTuple):
-    """The address of a rank's echo server. The server identifies itself by sending `token`, since
-    containers on two hosts may have the same address.
+    """The address of a rank's echo server. Both ends prove that they know `token`, which also tells
+    containers on two hosts apart that have the same address.
     """
 
     address: str
@@ -26,27 +25,19 @@ class Endpoint(NamedTuple):
     token: str
 
 
-def serve(address: str, timeout: float) -> Endpoint:
-    """Starts a TCP echo server that runs until the process exits, and returns its endpoint."""
-    listener, token = listen_on(address), os.urandom(8).hex()
-
-    def answer(connection: socket.socket) -> None:
-        with suppress(OSError), connection:
-            connection.settimeout(timeout)
-            connection.sendall(token.encode())
-            while data := connection.recv(LONG_BYTES):
-                connection.sendall(data)
-
-    def accept() -> None:
-        while True:
-            with suppress(ConnectionError):
-                threading.Thread(target=answer, args=[listener.accept()[0]], daemon=True).start()
-
-    threading.Thread(target=accept, daemon=True).start()
-    return Endpoint(address, listener.getsockname()[1], token)
+def _answer(connection: socket.socket) -> None:
+    while data := connection.recv(LONG_BYTES):
+        connection.sendall(data)
 
 
-def probe(target: Endpoint, timeout: float) -> float | str:
+def serve(address: str, secret: Secret) -> tuple[Door, Endpoint]:
+    """Starts a TCP echo server, which runs until it is closed."""
+    token = secrets.token_hex(16)
+    server = Door(listen_on(address), secret.only_for(token), _answer)
+    return server, Endpoint(address, server.port, token)
+
+
+def probe(target: Endpoint, secret: Secret, timeout: float, pings: int = 5) -> float | str:
     """Pings an echo server. Returns the shortest round trip in seconds, or an error message."""
     silence = "no answer, as from a host that is down or behind a firewall or NAT"
     try:
@@ -60,9 +51,8 @@ def probe(target: Endpoint, timeout: float) -> float | str:
                 return time.perf_counter() - start
 
             silence = "the host answers, but the process does not"
-            if answers.read(len(target.token)) != target.token.encode():
-                return "another program answers there"
-            shortest = min(ping(1) for _ in range(PINGS))
+            enter(link, secret.only_for(target.token))
+            shortest = min(ping(1) for _ in range(pings))
             silence = "short packets arrive but long ones do not, so lower the interface's MTU"
             ping(LONG_BYTES)
             return shortest

@@ -9,7 +9,8 @@ has_python_3_12() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 12))'; 
 pip_install() { "$env/bin/pip" install --quiet --no-compile "$@"; }
 
 python_tools() {
-  sh cmake/bootstrap.sh install python3-venv python3-dev iproute2
+  sh cmake/bootstrap.sh install python3-venv python3-dev iproute2 \
+    nftables procps wireguard-go wireguard-tools
   local python=python3
   # Megatron-Core needs 3.12, which Debian 12 lacks.
   if ! has_python_3_12 python3 && command -v micromamba >/dev/null; then

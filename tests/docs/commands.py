@@ -151,7 +151,7 @@ def check_module(module: str, arguments: list[str]) -> Iterator[str]:
     elif module == "scape.check":
         parser = ROOT / "examples/pytorch/src/scape/_check/arguments.py"
         yield from missing_flags(module, arguments, read([parser]))
-    elif module not in EXTERNAL_MODULES:
+    elif module not in (*EXTERNAL_MODULES, "scape.run"):  # The launcher's flags are torchrun's.
         yield f"there is no module {module}"
 
 

@@ -16,12 +16,12 @@ CLONE_NEWUTS = 0x04000000
 
 
 @contextlib.contextmanager
-def hosts(count):
+def hosts(count, link="100mbit"):
     if os.geteuid() != 0 or not shutil.which("ip"):
         pytest.skip("needs root and iproute2")
     script = ["env", f"SCAPE_HOSTS={PREFIX}", "sh", SCRIPT]
     try:
-        if subprocess.call([*script, "up", str(count), "100mbit"]) != 0:
+        if subprocess.call([*script, "up", str(count), link]) != 0:
             pytest.skip("cannot make network namespaces")
         yield
     finally:

@@ -123,7 +123,8 @@ def addresses_in(output):
 
 def test_one_node_listens_on_loopback_alone(start):
     code, output = start(0, "--standalone --nproc-per-node=2")()
-    assert code == 0 and "1 of 2 on lo =lo" in output and addresses_in(output) == {"127.0.0.1"}
+    assert code == 0 and "1 of 2 on lo =lo" in output, output
+    assert addresses_in(output) == {"127.0.0.1"}
 
 
 def test_nodes_need_the_secret_and_a_stranger_is_turned_away_alone(start):

@@ -57,7 +57,8 @@ def _as_first(master: tuple[str, int], nodes: int) -> Meeting:
     if fault := descriptors.shortage(guarded_store.FILES_PER_CLIENT * nodes):
         raise ValueError(f"{nodes} nodes are too many: {fault}")
     descriptors.raise_limit(guarded_store.FILES_PER_CLIENT * nodes * CLIENTS_PER_NODE)
-    server = guarded_store.StoreServer(addresses.listen_as(*master), Secret(), is_shared=True)
+    listener = addresses.listen_as(*master, (secret := Secret()).is_set)
+    server = guarded_store.StoreServer(listener, secret, is_shared=True)
     wait = _Wait("the other nodes at {}:{}".format(*master))
     while not server.reached_at:
         wait.note("none has come")
@@ -80,9 +81,10 @@ def _as_other(master: tuple[str, int]) -> Meeting:
 
 
 def _nodes(args: argparse.Namespace) -> int:
-    if args.rdzv_backend != "static" or args.rdzv_endpoint or not args.nnodes.isdecimal():
+    nodes, most = map(int, torchrun.parse_min_max_nnodes(args.nnodes))
+    if args.rdzv_backend != "static" or args.rdzv_endpoint or nodes != most:
         raise ValueError("it needs a fixed --nnodes and --master-addr; use torchrun for --rdzv-*")
-    if not 0 <= args.node_rank < (nodes := int(args.nnodes)):
+    if not 0 <= args.node_rank < nodes:
         raise ValueError(f"--node-rank is {args.node_rank}, expected one of {nodes} nodes from 0")
     if args.standalone and nodes > 1:
         raise ValueError(f"--standalone is for one node, but --nnodes is {nodes}")
@@ -91,8 +93,9 @@ def _nodes(args: argparse.Namespace) -> int:
 
 def _use_interface_of(address: str) -> None:
     """Makes gloo and NCCL listen on `address`, unless the user has named their interfaces."""
-    names = {own: name for name, own in addresses.interfaces().items()}
-    if name := names.get(LOOPBACK if addresses.is_loopback(address) else address):
+    if name := addresses.names_by_address().get(
+        LOOPBACK if addresses.is_loopback(address) else address
+    ):
         os.environ.setdefault(addresses.variable_of("gloo"), name)
         os.environ.setdefault(addresses.variable_of("nccl"), f"={name}")
 

@@ -66,7 +66,8 @@ class Rendezvous:
         if fault := descriptors.shortage(files):
             raise CheckError(f"WORLD_SIZE is {self.launch.size}, and {fault}")
         if self._hosts_store:
-            self._server = guarded_store.StoreServer(addresses.listen_as(host, port), self._secret)
+            listener = addresses.listen_as(host, port, self._secret.is_set)
+            self._server = guarded_store.StoreServer(listener, self._secret)
             self._store_at = addresses.LOOPBACK, self._server.store.port
         elif not self.agent_has_store:
             try:

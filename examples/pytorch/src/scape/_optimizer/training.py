@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from .._comm.communicator import Communicator, PeerError
 from .._comm.consistency import expect_agreement
-from .._comm.host import tcp
+from .._comm.host import tcp, trust
 from .._comm.notices import announce
 from .._comm.private_groups import PrivateGroups, end_abandoned
 from .._comm.topology import (
@@ -325,6 +325,7 @@ class Training:
                 )
             expect_backend(group, inventory.device, options.transport)
             tcp.bbr_from()  # Raises if the environment variable for BBR is invalid.
+            trust.is_network_trusted()  # This one does likewise.
             if inventory.device.type == "cuda":
                 expect_kernels()
             split = (p.tensor for p in inventory.synced if p.split_over())

@@ -11,7 +11,7 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
-LOOPBACK, LOOPBACK_INTERFACE = "127.0.0.1", "lo"
+LOOPBACK = "127.0.0.1"
 SIOCGIFFLAGS, SIOCGIFADDR, IFF_RUNNING = 0x8913, 0x8915, 0x40  # Linux's values for interface ioctls
 NCCL_PREFERENCE = "ib", "^docker,lo,virbr", "docker", "lo", "virbr"
 
@@ -47,11 +47,12 @@ def towards(host: str, port: int) -> str:
         return str(probe.getsockname()[0])
 
 
-def listen_as(host: str, port: int) -> socket.socket:
+def listen_as(host: str, port: int, has_secret: bool) -> socket.socket:
     """Listens on the address of `host`, which is this machine. Debian gives a machine's own name a
-    loopback address. Others know that name by another, so all addresses are needed then."""
+    loopback address. Others know that name by another, so a job with a secret then takes all."""
     _, (address, _) = _resolve(host, port)
-    return listen_on("" if is_loopback(address) and not is_loopback(host) else address, port)
+    takes_all = has_secret and is_loopback(address) and not is_loopback(host)
+    return listen_on("" if takes_all else address, port)
 
 
 def network_stack() -> str:
@@ -81,6 +82,11 @@ def interfaces() -> dict[str, str]:
             if not (address := ipaddress.IPv6Address(int(digits, 16))).is_link_local:
                 found.setdefault(name, str(address))
     return found
+
+
+def names_by_address() -> dict[str, str]:
+    """Inverts interfaces(). A tunnel may repeat an address, and comes after the real interface."""
+    return {address: name for name, address in reversed(interfaces().items())}
 
 
 def _of_host_name() -> str:

@@ -54,7 +54,7 @@ def _candidates(group: dist.ProcessGroup, known: dict[str, str]) -> dict[str, st
     if (store := c10d.tcp_store_behind(c10d.store_of(group))) is not None:
         with suppress(OSError):
             wanted.append(addresses.towards(store.host, store.port))
-    names = {**default, **{address: name for name, address in known.items()}}
+    names = {**default, **addresses.names_by_address()}
     usable = (a for a in (*wanted, *default) if a in names and not addresses.is_loopback(a))
     return {address: names[address] for address in usable} or default
 
@@ -119,7 +119,8 @@ def choose(group: dist.ProcessGroup) -> None:
     if any(faults):
         raise RuntimeError(next(filter(None, faults)))
     if group not in _chosen and len({*machines}) == 1:
-        _chosen[group] = os.environ.get(VARIABLE) or addresses.LOOPBACK_INTERFACE
+        loopback = addresses.names_by_address().get(addresses.LOOPBACK, "")
+        _chosen[group] = os.environ.get(VARIABLE) or loopback
     elif group not in _chosen:
         _chosen[group] = _probed(group, who, machine, candidates)
 

@@ -31,12 +31,12 @@ class Secret:
     def __init__(self, secret: str | None = None, job: str | None = None) -> None:
         secret = os.environ.get(SECRET, "") if secret is None else secret
         job = os.environ.get(JOB, "") if job is None else job
-        self._is_empty = not secret
+        self.is_set = bool(secret)
         self._key = hmac.digest(os.fsencode(secret), os.fsencode(job), "sha256")
 
     def expect_for(self, address: str) -> None:
         """Raises ValueError if the secret is empty, and `address` is not loopback."""
-        if self._is_empty and not is_loopback(address):
+        if not (self.is_set or is_loopback(address)):
             raise ValueError(
                 f"scape: ranks that meet on {address} must prove a shared secret. Make one with "
                 f"`openssl rand -hex 32`, and export it as {SECRET} on all hosts"

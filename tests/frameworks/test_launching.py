@@ -4,12 +4,15 @@ for Slurm."""
 
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
 
 import pytest
 import torch
+import wireguard_sites
+from emulated_hosts import launcher
 from forking import need_gpus
 from manual_blocks import ROOT, manual_blocks
 from safetensors.torch import load_file
@@ -18,6 +21,7 @@ pytestmark = pytest.mark.slow  # every torchrun and every worker imports torch
 
 COMMANDS = [b.code for p in ("guide.md", "pytorch/launching.md") for b in manual_blocks(p, "sh")]
 COMPARISON, SCRIPT = (block.code for block in manual_blocks("guide.md", "python"))
+ON_NODES = "\\\n  my_train.py\n"  # Only the command for several nodes ends in this way.
 STAND_INS = {
     "scontrol": '[ "$*" = "show hostnames $SLURM_JOB_NODELIST" ] && printf "localhost\\nother\\n"',
     "srun": """
@@ -27,6 +31,7 @@ STAND_INS = {
         for task in $tasks; do wait "$task"; done""",
     # Unlike a kill, timeout's signal lets torchrun end its workers.
     "torchrun": f'exec timeout 300 "{sys.executable}" -m torch.distributed.run "$@"',
+    "python": f'exec timeout 300 "{sys.executable}" "$@"',
 }
 
 
@@ -94,7 +99,7 @@ def test_the_guides_script_trains_and_resumes_bitwise(start, tmp_path):
     (tmp_path / "model.pt").rename(tmp_path / "resumed.pt")
     assert min(losses_in(output_of(start(f"rm -r checkpoints && {more}")))) == 25
     assert same_weights(tmp_path / "model.pt", tmp_path / "resumed.pt")
-    output_of(start(shell_block("scape.export").replace("python", f'"{sys.executable}"')))
+    output_of(start(shell_block("scape.export")))
     exported = load_file(tmp_path / "model.safetensors")
     assert all(torch.equal(exported[k], t) for k, t in torch.load(tmp_path / "model.pt").items())
 
@@ -120,17 +125,34 @@ def test_each_of_two_sites_restarts_alone(start, tmp_path):
     for site in range(2):
         (tmp_path / f"site-{site}").mkdir()
         (tmp_path / f"site-{site}" / "my_train.py").write_text(SCRIPT)
-    command = "cd site-$NODE && " + shell_block('--ranks-per-node "$GPUS"')
+    command = "cd site-$NODE && " + shell_block(ON_NODES)
     output = output_of(*[start(command, HEAD="127.0.0.1", NODE=n, GPUS=2) for n in range(2)])
     assert losses_in(output)[200] < 0.01
     alone = losses_in(output_of(start("cd site-1 && " + shell_block("my_train.py --steps 400"))))
     assert min(alone) == 225 and alone[400] < losses_in(output)[200]
 
 
+def test_sites_train_save_and_resume_over_wireguard(start, tmp_path):
+    """The sites share no folder. One has lost its checkpoints before the second start."""
+
+    def on_both(more):
+        command = f"mkdir -p $NODE && cd $NODE && $ENTER env -u GLOO_SOCKET_IFNAME {shell_block(ON_NODES)}"
+        command = command.replace("my_train.py", f"../my_train.py {more}")
+        both = {"HEAD": wireguard_sites.HEAD, "GPUS": 1, "SCAPE_SECRET": "of this test"}
+        hosts = enumerate(" ".join(launcher(h)) for h in wireguard_sites.NODES)
+        return losses_in(output_of(*[start(command, NODE=n, ENTER=e, **both) for n, e in hosts]))
+
+    with wireguard_sites.two_sites(tmp_path):
+        first = on_both("--steps 100")
+        shutil.rmtree(tmp_path / "0" / "checkpoints")
+        resumed = on_both("--steps 125")
+    assert list(resumed) == [125] and resumed[125] < first[100] < first[25]
+
+
 @pytest.mark.parametrize("flag", ["for optimizer in", "--rdzv-id=run-1"], ids=["static", "c10d"])
 def test_torchrun_trains_on_two_nodes(flag, start):
     small = "--steps 20 --layers 1 --width 32 --context 16"
-    command = re.sub(r"(--ranks-per-node auto.*)", rf"\1 {small}", shell_block(flag))
+    command = re.sub(r"(examples/pytorch/train.py.*)", rf"\1 {small}", shell_block(flag))
     output = output_of(*[start(command, HEAD="127.0.0.1", NODE=n, GPUS=1) for n in range(2)])
     losses = [*map(float, re.findall(r"loss (\S+)", output))]
     assert len(losses) == (6 if "for" in flag else 2)

@@ -18,7 +18,7 @@ from emulated_hosts import PREFIX, address, ip, launcher
 from manual_blocks import manual_blocks
 
 FIRST, ROUTER, GATEWAY, SECOND = range(4)
-HEAD = "10.1.0.1"
+NODES, HEAD = (FIRST, SECOND), "10.1.0.1"
 FIREWALL = """table ip sites { chain input {
     type filter hook input priority 0; iifname "wire" udp dport 51820 accept; iifname "wire" drop
 }; }"""

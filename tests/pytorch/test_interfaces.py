@@ -73,7 +73,8 @@ def cannot_connect(name):
     [
         (
             "spare",
-            "ConnectionError: scape: rank 0 (127.0.1.1) cannot reach rank 1 (127.0.1.1) at 10.89.0.2",
+            "ConnectionError: scape: rank 0 (127.0.1.1) cannot reach rank 1 (127.0.1.1) "
+            "at 10.89.0.2",
         ),
         ("lo", "ConnectionError: scape: rank 1 (127.0.1.1) has only the loopback address"),
         ("typo0", "RuntimeError: scape, rank 1 (127.0.1.1): GLOO_SOCKET_IFNAME is 'typo0'"),

@@ -84,6 +84,8 @@ def _nodes(args: argparse.Namespace) -> int:
     nodes, most = map(int, torchrun.parse_min_max_nnodes(args.nnodes))
     if args.rdzv_backend != "static" or args.rdzv_endpoint or nodes != most:
         raise ValueError("it needs a fixed --nnodes and --master-addr; use torchrun for --rdzv-*")
+    if args.max_restarts:  # The restarted ranks would read their old addresses from the store.
+        raise ValueError("it does not restart ranks; use torchrun with --rdzv-backend=c10d")
     if not 0 <= args.node_rank < nodes:
         raise ValueError(f"--node-rank is {args.node_rank}, expected one of {nodes} nodes from 0")
     if args.standalone and nodes > 1:

@@ -14,6 +14,8 @@ from emulated_hosts import address
 from reference import equal_on_all_ranks, mlp, ours, train
 from scape import _launch
 from scape._comm.host import sockets
+from scape._comm.side_channel import SideChannel
+from scape._comm.transport import HOST
 
 RECIPE = {"recipe": "recommended", "ramp_steps": 2}
 on_host = pytest.mark.gloo_only("a gloo group on a named interface stands in for NCCL's")
@@ -44,6 +46,7 @@ def trains():
     optimizer = ours(model := mlp(), RECIPE, process_group=group)
     train(model, optimizer, 4)
     optimizer.deliver()
+    assert (_channel := SideChannel(group, HOST)).gather(dist.get_rank()) == [0, 1]
     used = [own[0] for own, peer in sockets.connections().keys() - before]
     assert len(used) > 4 and {*used} == {address(dist.get_rank())}
     assert equal_on_all_ranks(model) and "GLOO_SOCKET_IFNAME" not in os.environ

@@ -22,6 +22,7 @@ from . import plain
 from .collectives import first_object
 from .error_text import without_prefix
 from .failures import explain_errors
+from .host import interfaces
 from .host.mesh import tensors_of
 from .host.rendezvous import connect_gloo
 from .lifeline import Lifeline, Link, link_of
@@ -71,7 +72,10 @@ class SideChannel:
         if self.size > 1:
             store = dist.PrefixStore(f"scape {self.name}", store)
             how = store, self.rank, self.size, self.timeout, address
-            backend = self.run(partial(connect_gloo, *how))
+            if parent is None:
+                interfaces.choose(group)
+            with interfaces.applied(group):
+                backend = self.run(partial(connect_gloo, *how))
             ranks = range(self.size), self.size
             self._link = Link(backend, store, HOST, address, *ranks, self._lifeline)
 

@@ -132,7 +132,7 @@ def test_each_of_two_sites_restarts_alone(start, tmp_path):
     assert min(alone) == 225 and alone[400] < losses_in(output)[200]
 
 
-def test_sites_train_save_and_resume_over_wireguard(start, tmp_path):
+def test_sites_train_save_and_resume_over_wireguard(start, tmp_path, record_property):
     """The sites share no folder. One has lost its checkpoints before the second start."""
 
     def on_both(more):
@@ -142,10 +142,11 @@ def test_sites_train_save_and_resume_over_wireguard(start, tmp_path):
         hosts = enumerate(" ".join(launcher(h)) for h in wireguard_sites.NODES)
         return losses_in(output_of(*[start(command, NODE=n, ENTER=e, **both) for n, e in hosts]))
 
-    with wireguard_sites.two_sites(tmp_path):
+    with wireguard_sites.two_sites(tmp_path, "100mbit:20ms"):
         first = on_both("--steps 100")
         shutil.rmtree(tmp_path / "0" / "checkpoints")
         resumed = on_both("--steps 125")
+        record_property("the tunnel's bytes", f"{wireguard_sites.overhead():.3f} times")
     assert list(resumed) == [125] and resumed[125] < first[100] < first[25]
 
 

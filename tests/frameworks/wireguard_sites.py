@@ -19,6 +19,7 @@ from manual_blocks import manual_blocks
 
 FIRST, ROUTER, GATEWAY, SECOND = range(4)
 NODES, HEAD = (FIRST, SECOND), "10.1.0.1"
+ETHERNET_BYTES = 14
 FIREWALL = """table ip sites { chain input {
     type filter hook input priority 0; iifname "wire" udp dport 51820 accept; iifname "wire" drop
 }; }"""
@@ -50,6 +51,20 @@ def _lay_cables():
     _shell(ROUTER, f"sysctl -w net.ipv4.ip_forward=1; nft '{NAT}'")
 
 
+def _tunnel(host):
+    return f"wg{os.getpid()}-{host}"
+
+
+def overhead():
+    """Returns the bytes of FIRST's frames on the link, over what they would be without a tunnel."""
+
+    def sent(interface, what):
+        return int(_shell(FIRST, f"cat /sys/class/net/{interface}/statistics/tx_{what}"))
+
+    inner = sent(_tunnel(FIRST), "bytes") + ETHERNET_BYTES * sent(_tunnel(FIRST), "packets")
+    return sent("wire", "bytes") / inner
+
+
 @contextlib.contextmanager
 def two_sites(folder, link="100mbit"):
     if not all(map(shutil.which, ("wg-quick", "nft", "sysctl"))):
@@ -59,7 +74,7 @@ def two_sites(folder, link="100mbit"):
     def follow(host, words, **variables):
         """The hosts share a file system, so each gateway's files get a name of their own."""
         (code,) = [code for code in blocks if words in code]
-        name = f"{folder}/wg{os.getpid()}-{host}"
+        name = f"{folder}/{_tunnel(host)}"
         return _shell(host, code.replace("/etc/wireguard/sites", name), **variables)
 
     with emulated_hosts.hosts(4, link):
@@ -78,4 +93,4 @@ def two_sites(folder, link="100mbit"):
             for (
                 host
             ) in keys:  # This also ends wireguard-go, which serves a kernel without WireGuard.
-                subprocess.call([*launcher(host), "ip", "link", "del", f"wg{os.getpid()}-{host}"])
+                subprocess.call([*launcher(host), "ip", "link", "del", _tunnel(host)])

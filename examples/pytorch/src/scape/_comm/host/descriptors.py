@@ -63,6 +63,10 @@ def keep_from_children(handle: Handle) -> None:
     _private[handle.descriptor] = handle.inode
 
 
+def is_kept_from_children(handle: Handle) -> bool:
+    return _private.get(handle.descriptor) == handle.inode
+
+
 def _give_up_private() -> None:
     with suppress(OSError), open(os.devnull, "rb") as nothing:
         while _private:

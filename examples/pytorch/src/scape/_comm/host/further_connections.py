@@ -104,7 +104,7 @@ def open_backends(
     backends = [backend for each in openings if (backend := each.backend()) is not None]
     if all(gather(len(backends) == count)):
         try:
-            listeners.close(adopt_gloo(backends, Secret(tickets[0], ""), timeout / 2))
+            listeners.close(adopt_gloo(backends, Secret(tickets[0], ""), timeout))
         except (PermissionError, RuntimeError):
             backends = []
     if all(gather(len(backends) == count)):

@@ -30,7 +30,7 @@ from ..._torch import c10d
 from ..connections import disconnect, disconnect_sockets_with
 from ..lifeline import link_of
 from . import listeners, tcp, trust
-from .descriptors import Handle, copy_of, keep_from_children, opened
+from .descriptors import Handle, copy_of, is_kept_from_children, keep_from_children, opened
 from .mesh import tensors_of
 from .trust import Secret
 
@@ -188,7 +188,8 @@ def _greet(backends: Sequence[Any], secret: Secret, timeout: timedelta) -> list[
     growth = {ends: written - before.get(ends, 0) for ends, written in between.items()}
     # A peer that has refused the link may have closed it before the last scan.
     greeted = [ends for ends in between if growth[ends] and after.get(ends) != between[ends]]
-    # Prefer the sockets that wrote least. Any that wrote more belong to another, busy group.
+    # Others belong to a busy group. Either scape has adopted that one, or they have written more.
+    greeted = [ends for ends in greeted if not is_kept_from_children(scans[1][ends].handle)]
     greeted.sort(key=growth.__getitem__)
     return [scans[1][ends] for ends in greeted[: len(ways)]]
 

@@ -121,7 +121,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             node, which may be a site of several hosts; "auto" makes each host a node. The ranks of
             `process_group` in one node average their gradients densely, and each syncs one node
             part sparsely with the other nodes. All nodes must have equally many. Not with FSDP2.
-            By default it is 1, but a recipe takes "auto" where several hosts allow that.
+            Unless it is given, or if it is None, a recipe takes "auto" where the hosts allow that.
         overlap_masks: whether the next mask's all-gather may still run when `step` returns. NCCL
             can deadlock if another group is used meanwhile, so by default it may only where the
             optimizer uses the default group alone, or with `overlap_backward`. Results do not
@@ -211,7 +211,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         process_group: dist.ProcessGroup | None = None,
         model: torch.nn.Module | None = None,
         block_length: int = not_given(1),
-        ranks_per_node: int | str | None = None,
+        ranks_per_node: int | str | None = not_given(1),
         overlap_masks: bool | None = None,
         pipeline_group: dist.ProcessGroup | None = None,
         lag: int = 1,

@@ -96,7 +96,8 @@ class Options(EngineOptions):
     buckets: int | None  # 0 means no buckets, and None chooses their number by the model's size.
     gradient_divide_factor: float | None
     save_mean_residual: bool
-    # Not compared, because a joining rank only needs to arrive at the same node size.
+    # Not compared, because a joining rank only needs to arrive at the same node size. None leaves
+    # the choice to a recipe.
     ranks_per_node: int | str | None = field(compare=False)
     overlap_masks: bool | None = field(compare=False)
     pipeline_group: dist.ProcessGroup | None = field(compare=False)
@@ -113,6 +114,8 @@ class Options(EngineOptions):
         TypeError or ValueError, on this rank only."""
         given = {k: v.value if isinstance(v, NotGiven) else v for k, v in arguments.items()}
         given.update(rule=rule, gradient_name=gradient_name, choices=Choices())
+        if isinstance(arguments["ranks_per_node"], NotGiven):
+            given["ranks_per_node"] = None
         given["damping"] = checked_damping(given["damping"])
         if given["damping"] and given["ramp_steps"] is None:
             given["ramp_steps"] = 0

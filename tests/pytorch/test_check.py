@@ -165,7 +165,7 @@ def test_a_rank_that_is_given_twice_is_named(launch):
 
 @pytest.mark.parametrize("variable", ["SCAPE_SECRET", "SCAPE_JOB"])
 def test_a_rank_of_another_job_is_turned_away_alone(launch, tmp_path, variable):
-    """The first process is the stranger. The job's second rank starts when that has been refused."""
+    """The first process is the stranger. The job's second rank starts after its refusal."""
 
     def prepare(rank):
         if sys.stdout.name.endswith("0"):

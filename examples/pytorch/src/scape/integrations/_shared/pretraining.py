@@ -66,8 +66,6 @@ class Options:
                     "optimizer_class and save_adamw_state; hyperparameters, clipping and process "
                     "groups come from the framework's own settings"
                 )
-        if not with_nodes:
-            self.arguments["ranks_per_node"] = 1
 
     def set_recipe(self, delivers: bool, obstacles: Mapping[str, str]) -> None:
         """Fits the recipe in `arguments`, or else the default one, to the framework."""

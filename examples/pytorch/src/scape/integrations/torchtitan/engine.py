@@ -49,6 +49,7 @@ class SparseOptim(Optim):  # type: ignore[misc]
             pipeline_group=None if stages is None else stages.get_group(),
             model=model,
             gradient_divide_factor=1,  # the loss is divided by the tokens of all replicas
+            ranks_per_node=1,
             **options.arguments,
         )
         _frameworks.set_run_length(sparse, self._last_step)

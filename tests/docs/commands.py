@@ -148,8 +148,8 @@ def check_module(module: str, arguments: list[str]) -> Iterator[str]:
         yield from missing_flags(module, arguments, read([*main.parent.glob("*.py"), *passed_on]))
     elif (single := main.parent.with_suffix(".py")).exists():
         yield from missing_flags(module, arguments, read([single]))
-    elif module == "scape.check":
-        parser = ROOT / "examples/pytorch/src/scape/_check/arguments.py"
+    elif name := {"scape.check": "_check/arguments.py", "scape.export": "export.py"}.get(module):
+        parser = ROOT / "examples/pytorch/src/scape" / name
         yield from missing_flags(module, arguments, read([parser]))
     elif module not in (*EXTERNAL_MODULES, "scape.run"):  # The launcher's flags are torchrun's.
         yield f"there is no module {module}"

@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from reference import equal_on_all_ranks, mlp, ours, train
 from scape._comm import collectives, plain
+from scape._comm.communicator import Communicator
 from scape._comm.host import mailbox
 from scape._comm.journal import Started
 from scape._state.geometry import Layout
@@ -124,3 +125,16 @@ def unusual_options():
 
 def test_a_run_with_unusual_options_needs_no_pickle(ranks):
     ranks(2, unusual_options)
+
+
+def announce_an_absurd_length():
+    comm = Communicator(None, torch.device("cpu"))
+    if dist.get_rank() == 1:
+        return comm.gather_sizes(1 << 60)
+    with pytest.raises(ValueError, match=f"rank 1 has announced a message of {1 << 60} bytes"):
+        comm.gather_objects(None)
+
+
+@pytest.mark.gloo_only("the limit does not depend on the device")
+def test_a_message_beyond_the_limit_is_refused_before_it_is_received(ranks):
+    ranks(2, announce_an_absurd_length)

@@ -361,7 +361,7 @@ class Communicator:
         """Every rank's `own`, which must be data that plain.py can encode."""
         rows = [data := plain.encode(own)]
         if self.size > 1:
-            rows = self._gather_bytes(data, self.gather_sizes(len(data)))
+            rows = self._gather_bytes(data, plain.checked_lengths(self.gather_sizes(len(data))))
         return [*map(plain.decode, rows)]
 
     def confirm(self, on_host: bool = False) -> None:

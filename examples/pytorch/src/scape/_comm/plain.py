@@ -21,6 +21,8 @@ from typing import Any
 import numpy as np
 import torch
 
+MOST_GATHERED_BYTES = 1 << 30  # This limits the messages of all ranks in one all-gather.
+
 _ATOMS = {type(None), bool, int, float, str}
 _SEQUENCES: dict[str, Any] = {k.__name__: k for k in (list, tuple, set, frozenset, torch.Size)}
 _MAPPINGS: dict[str, Any] = {k.__name__: k for k in (dict, OrderedDict, Counter)}
@@ -221,6 +223,18 @@ def decode(message: bytes | bytearray) -> Any:
         return Decoder(tensors).decode(tree)
     except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as e:
         raise _unreadable(e) from e
+
+
+def checked_lengths(lengths: list[int]) -> list[int]:
+    """Returns the lengths that the ranks have announced for an all-gather. Raises ValueError, before
+    any memory is taken, if they exceed the limit."""
+    if sum(lengths) > MOST_GATHERED_BYTES:
+        raise ValueError(
+            f"scape: rank {lengths.index(max(lengths))} has announced a message of {max(lengths)} "
+            f"bytes, and all ranks together may send {MOST_GATHERED_BYTES}; all must make the same "
+            "calls"
+        )
+    return lengths
 
 
 def arrives_equal(value: object) -> bool:

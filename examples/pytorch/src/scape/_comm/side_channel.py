@@ -105,8 +105,10 @@ class SideChannel:
 
         def exchange() -> list[bytearray]:
             length = bytearray(len(message).to_bytes(8, "little"))
-            lengths = self._to_all(length, [8] * self.size, tag)
-            return self._to_all(message, [int.from_bytes(n, "little") for n in lengths], tag)
+            lengths = [
+                int.from_bytes(n, "little") for n in self._to_all(length, [8] * self.size, tag)
+            ]
+            return self._to_all(message, plain.checked_lengths(lengths), tag)
 
         return [*map(plain.decode, self.run(exchange))]
 

@@ -86,7 +86,7 @@ def main() -> None:
         "--sleep", type=float, default=0, help="seconds of further compute per step"
     )
     parser.add_argument("--saves", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=30, help="that are timed before each save")
+    parser.add_argument("--steps", type=int, default=60, help="that are timed before each save")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         if args.width:

@@ -16,8 +16,8 @@ from statistics import fmean, median
 
 from .._comm.yielding_stream import LARGEST_WINDOW, LEAST_WINDOW
 
-ALLOWANCE = 0.05
-GAIN = 3  # A step that is not slowed widens the window by GAIN * ALLOWANCE.
+ALLOWANCE = 0.03
+GAIN = 4  # A step that is not slowed widens the window by GAIN * ALLOWANCE.
 MOST_EXCESS = 0.5  # A longer step counts as this much longer, since it may hold an evaluation.
 CYCLE, PAUSE, DRAIN = 48, 8, 2  # These are steps. The first DRAIN of a pause may still be slowed.
 SAMPLES = 18

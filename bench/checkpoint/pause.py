@@ -11,7 +11,9 @@ from __future__ import annotations
 import argparse
 import tempfile
 import time
+from contextlib import suppress
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import mean, median
 
@@ -26,6 +28,16 @@ from ..step.memory import MIB, peak_mib, reset_peak, used_mib
 CPU, WARM_UP, TOKENS = torch.device("cpu"), 2, (2, 64)
 IMPORTS = "scape", "transformers.modeling_utils"
 COLUMNS = "pause (s)", "step (s)", "while copying (s)", "ratio", "copy (s)", "added bytes/parameter"
+
+
+def copied_share(root: Path, step: int) -> float:
+    """Returns how much of the two ranks' files has reached the other site, drafts included."""
+    sizes = [0, 0]
+    for site, rank in product(range(2), repeat=2):
+        for file in root.glob(f"site-{site}/*.step-{step}.part-{rank}-*"):
+            with suppress(FileNotFoundError):  # A draft may just have been renamed.
+                sizes[site != rank] += file.stat().st_size
+    return sizes[1] / max(sizes[0], 1)
 
 
 def measure(args: argparse.Namespace, root: Path, rank: int) -> None:
@@ -51,7 +63,9 @@ def measure(args: argparse.Namespace, root: Path, rank: int) -> None:
     for _ in range(WARM_UP + 4):
         step()
     for number in range(args.saves):
+        checkpoints.wait()
         reset_peak(CPU)
+        copied: list[float] = []
         usual = mean([step() for _ in range(2 + args.steps)][2:])
         before = max(peak_mib(CPU), used_mib(CPU))
         began = time.perf_counter()
@@ -60,19 +74,27 @@ def measure(args: argparse.Namespace, root: Path, rank: int) -> None:
         # Rank 0 names a last step that neither rank has reached, so no message is needed.
         while not (store.check([end]) and len(times) >= int(store.get(end))):
             times.append(step())
-            files = root.glob(f"site-*/run-*.step-{number}.part-[01]-*")
-            if rank == 0 and len([*files]) == 4 and not store.check([end]):
+            copied.append(copied_share(root, number))
+            if (
+                rank == 0
+                and (copied[-1] == 1 or sum(times) > args.seconds)
+                and not store.check([end])
+            ):
                 store.set(end, str(len(times) + 3))
         during = times[:-3]
         added = (peak_mib(CPU) - before) * MIB / model.num_parameters()
-        rows.append([pause, usual, mean(during), mean(during) / usual, sum(during), added])
-        checkpoints.wait()
+        seconds = sum(during) / copied[-4]
+        rows.append([pause, usual, mean(during), mean(during) / usual, seconds, added])
     optimizer.deliver()
     figures = torch.tensor([*map(median, zip(*rows))])
     dist.all_reduce(figures, dist.ReduceOp.MAX)
     if rank == 0:
         print(f"{model.num_parameters():,} parameters, {args.link}, {args.saves} saves")
-        print("\n".join(f"{name:>22}: {x:.2f}" for name, x in zip(COLUMNS, figures.tolist())))
+        print(
+            "\n".join(f"{name:>22}: {x:.2f}" for name, x in zip(COLUMNS, figures.tolist())),
+            flush=True,
+        )
+    checkpoints.wait()
     dist.destroy_process_group()
 
 
@@ -84,6 +106,9 @@ def main() -> None:
     parser.add_argument("--link", default="200mbit:60ms", help="as for bench/step/hosts.sh")
     parser.add_argument(
         "--sleep", type=float, default=0, help="seconds of further compute per step"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=120, help="after which a copy is extrapolated"
     )
     parser.add_argument("--saves", type=int, default=3)
     parser.add_argument("--steps", type=int, default=60, help="that are timed before each save")

@@ -2,6 +2,8 @@
 """A save as DDP scripts make it gives a state that resumes, or raises."""
 
 import io
+import pickle
+from functools import partial
 
 import machine
 import pytest
@@ -25,8 +27,11 @@ def save_alone(root):
     lone_saves.PATIENCE_SECONDS = 0.2
     job = Job(root).train(0, 3)
     if dist.get_rank() == 0:
-        with pytest.raises(RuntimeError, match="only 1 of 2 ranks have saved their state_dict"):
-            torch.save({"optimizer": job.optimizer.state_dict()}, io.BytesIO())
+        torch.save("the last checkpoint", file := root / "checkpoint.pt")
+        for save in partial(torch.save, f=file), pickle.dumps:
+            with pytest.raises(RuntimeError, match="only 1 of 2 ranks have saved their state_dict"):
+                save({"optimizer": job.optimizer.state_dict()})
+        assert torch.load(file) == "the last checkpoint"
         with pytest.raises(RuntimeError, match="only 1 of 2 ranks have asked for full_state_dict"):
             get_optimizer_state_dict(job.model, job.optimizer, options=FULL)
     dist.barrier()

@@ -58,6 +58,7 @@ CASES = {
     Patch.READER: ("_read_data", reload),
     Patch.FULL_STATE: ("_get_full_state", reload_optimizer),
     Patch.SET_STATE: ("_set_full_state", reload_optimizer),
+    Patch.SAVE: ("_save", lambda m: torch.save(m.state_dict(), "saved.pt")),
     Patch.ASYNC_SAVE: (
         "_execute_save",
         lambda m: dcp.async_save(m.state_dict(), checkpoint_id="saved").result(),

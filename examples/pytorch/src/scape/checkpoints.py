@@ -30,6 +30,7 @@ from ._checkpoints.state import State
 from ._checkpoints.throttle import Throttle
 from ._comm.error_text import without_prefix
 from ._comm.lifeline import PeerError, link_of
+from ._comm.notices import announce
 from ._comm.side_channel import SideChannel
 from ._watch.audit import listed
 from .optimizer import SparseOptimizer
@@ -41,12 +42,16 @@ os.register_at_fork(after_in_child=_couriers.clear)
 
 @atexit.register
 def _finish_saves() -> None:
-    """A script that has crashed waits for its own files only, so that it restarts soon."""
+    """A script that has crashed waits for its own files only, so that it restarts soon. After a
+    CheckpointError, all ranks are alive, and the copies may be all that is saved."""
+    crash = getattr(sys, "last_value", None)
     for courier in [*_couriers]:
         with suppress(PeerError, CheckpointError):
             courier.wait_for_writes()
-            if not hasattr(sys, "last_value"):
+            if crash is None or isinstance(crash, CheckpointError):
                 courier.wait()
+        courier.close("this process is exiting")
+        courier.sites.channel.let_threads_end()
 
 
 class _Intent(NamedTuple):
@@ -229,7 +234,7 @@ class Checkpoints:
         group = group or dist.group.WORLD
         if self._courier is None or self._group is None or self._group() is not group:
             if self._courier is not None:
-                self._courier.close()
+                self._courier.close("the ranks have changed")
             self._courier, self._run, self._is_tidy = None, None, False
             channel = SideChannel(group, self._state.device)
             self._courier = Courier(
@@ -295,7 +300,8 @@ class Checkpoints:
         recovery.fetch([first])
         header = together(channel, lambda: saved.header(first))
         is_same = header["ranks"] == channel.size and tuple(header["place"]) == state.place()
-        is_same = all(channel.gather(is_same))
+        if not (is_same := all(channel.gather(is_same))) and channel.rank == 0:
+            announce(f"resharding the checkpoint of {header['ranks']} ranks for {channel.size}")
         recovery.fetch(saved.parts_of(first) if is_same else range(parts))
 
         def values() -> dict[str, Any]:

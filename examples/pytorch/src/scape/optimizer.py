@@ -29,6 +29,7 @@ from ._optimizer.regrouper import Regrouper
 from ._optimizer.training import Training, on_own_device
 from ._state.adamw import export_state
 from ._state.dcp import extend_default_planner
+from ._state.lone_saves import guard_torch_save
 from ._step.gradient_queue import CANNOT_DROP
 from ._step.repeat import take_repeated_step
 from ._step.replica import Replica
@@ -265,6 +266,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         recipe_parts.match_followers(self._training)
         extend_default_planner()
         extend_full_state_dict()
+        guard_torch_save()
 
     def __repr__(self) -> str:
         name, _, groups = super().__repr__().partition("\n")

@@ -7,6 +7,7 @@ slow link the copies skip some saves, and no save waits for them.
 
 from __future__ import annotations
 
+import io
 from collections.abc import Callable, Collection
 from concurrent import futures
 from contextlib import suppress
@@ -16,9 +17,9 @@ from typing import Any, NamedTuple
 from .. import _core
 from .._comm.lifeline import PeerError
 from .._comm.notices import log
-from .._comm.side_channel import in_background
-from .folder import FIRST_SAVE, CheckpointError, Key, Listing, Part, is_complete
-from .sites import BySite, Sites
+from .._comm.side_channel import BACKGROUND, in_background
+from .folder import FIRST_SAVE, CheckpointError, Key, Listing, Part, is_complete, serialize
+from .sites import BySite, Sites, Unwritten
 
 
 class Run(NamedTuple):
@@ -35,6 +36,10 @@ class Run(NamedTuple):
     parent: Key | None
 
 
+def _union(first: Listing, second: Listing) -> Listing:
+    return {key: first.get(key, set()) | second.get(key, set()) for key in {*first, *second}}
+
+
 class Courier:
     """Attributes:
     failures: the messages about files that this rank could not write, until the script has them.
@@ -43,12 +48,14 @@ class Courier:
     def __init__(self, sites: Sites, keep: int, failures: list[str]) -> None:
         self.sites, self._keep, self.failures = sites, keep, failures
         self._busy: list[Key] = []  # These are being written or copied, or are about to be.
+        self._unwritten: dict[Key, dict[int, bytes]] = {}  # These are of the last save alone.
         self._writes: list[futures.Future[None]] = []
         self._rounds: list[futures.Future[None]] = []
 
     def save(self, run: Run, key: Key, parts: dict[int, Part]) -> None:
         """Writes this rank's `parts`, and then empties that dict."""
         self._busy.append(key)
+        self._unwritten = {}
         self._writes = [in_background(partial(self._write, key, parts))]
         self._queue(partial(self._round, run, self._writes))
 
@@ -70,8 +77,8 @@ class Courier:
         finally:
             self.sites.throttle.is_awaited = False
 
-    def close(self) -> None:
-        self.sites.channel.close("the ranks have changed")
+    def close(self, reason: str) -> None:
+        self.sites.channel.close(reason)
         with suppress(PeerError, CheckpointError):
             self.wait()
 
@@ -93,9 +100,15 @@ class Courier:
     def _write(self, key: Key, parts: dict[int, Part]) -> None:
         try:
             for part in sorted(parts):  # The rank's own file is first, as no other has it.
-                self.sites.folder.write(key, part, parts.pop(part), self.sites.writer)
+                self.sites.folder.write(key, part, parts[part], self.sites.writer)
+                del parts[part]
         except CheckpointError as error:
             self._note_failure(error)
+            contents = {}
+            for part in [*parts] if len(self.sites.ranks) > 1 else ():
+                serialize(key, part, parts.pop(part), file := io.BytesIO())
+                contents[part] = file.getvalue()
+            self._unwritten = {key: contents}
         finally:
             parts.clear()
 
@@ -107,12 +120,17 @@ class Courier:
         held = self._tidy_during(writes, run)
         if run is not None:
             self._busy.pop(0)
-        if not (order := _core.checkpoints_to_try(held)):
+        sites, own = self.sites, self._unwritten
+        every = sites.channel.gather({key: set(files) for key, files in own.items()}, BACKGROUND)
+        known = sites.merged([*map(_union, (held[site] for site in sites.of_rank), every)])
+        if not (order := _core.checkpoints_to_try(known)):
             return
-        whole = dict.fromkeys(held, range(order[0][3]))
-        copies = self.sites.start_copies(order[0], held, whole, self._note_failure)
+        key, whole = order[0], dict.fromkeys(held, range(order[0][3]))
+        holders = {part: rank for rank, each in enumerate(every) for part in each.get(key, ())}
+        unwritten = Unwritten(holders, own.get(key, {}))
+        copies = sites.start_copies(key, held, whole, self._note_failure, unwritten)
         if copies is not None:
-            self._tidy_during(copies, run, order[:1])
+            self._tidy_during(copies, run, [key])
             for copy in copies:
                 copy.result()
 

@@ -57,6 +57,8 @@ def newest_intact(folder: Folder, step: int | None) -> Key:
             if reasons:
                 log.warning("scape: exporting step %d, because %s", key[1], "; ".join(reasons))
             return key
+    if not listing:
+        raise CheckpointError(f"scape: {folder.path} has no files of scape.Checkpoints")
     which = "no checkpoint" if step is None else f"no checkpoint of step {step}"
     raise CheckpointError("; ".join([f"scape: {folder.path} has {which} that is whole", *reasons]))
 

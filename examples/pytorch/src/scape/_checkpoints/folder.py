@@ -9,6 +9,7 @@ import re
 import zipfile
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -55,6 +56,11 @@ def first_missing(listings: Iterable[Listing], key: Key) -> str:
     """Returns the name of the first file of a checkpoint that no listing has."""
     held = {part for listing in listings for part in listing.get(key, ())}
     return file_name(key, next(part for part in range(key[3]) if part not in held))
+
+
+def serialize(key: Key, part: int, content: Part, file: BinaryIO) -> None:
+    header = json.dumps({"format": FORMAT, "name": file_name(key, part), **content.header})
+    torch.save((header, content.tensors), file)
 
 
 def _read(path: Path) -> Part:
@@ -114,8 +120,7 @@ class Folder:
         return content
 
     def write(self, key: Key, part: int, content: Part, writer: str) -> None:
-        header = json.dumps({"format": FORMAT, "name": file_name(key, part), **content.header})
-        self._put(key, part, lambda file: torch.save((header, content.tensors), file), writer)
+        self._put(key, part, partial(serialize, key, part, content), writer)
 
     def write_copy(self, key: Key, part: int, chunks: Iterable[memoryview], writer: str) -> None:
         """Keeps the file only if it is intact."""

@@ -160,7 +160,8 @@ class Recovery:
         ]
         if faults or reasons:
             text = "; ".join(faults + reasons)
-            warn(self._sites, f"training resumes from step {reached[1]}, with intact files; {text}")
+            repair = ". A corrupt file is replaced where another site has it" if faults else ""
+            warn(self._sites, f"training resumes from step {reached[1]}; {text}{repair}")
 
 
 def _faults_of(sites: Sites, key: Key, parts: list[int]) -> dict[int, str]:

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent import futures
 from functools import partial
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 from .._comm.side_channel import BACKGROUND, SideChannel, in_background
 from .._comm.yielding_stream import Receiver, send_files
@@ -18,6 +18,18 @@ from .throttle import Throttle
 LONGEST_PAUSE_SECONDS = 5  # Ranks that wait for long work meet this often.
 
 BySite = dict[int, Listing]
+
+
+class Unwritten(NamedTuple):
+    """The parts that could not be written, and go to the other sites from memory.
+
+    Attributes:
+        holders: the rank that has each part.
+        contents: this rank's files.
+    """
+
+    holders: Mapping[int, int]
+    contents: Mapping[int, bytes]
 
 
 class Sites:
@@ -81,31 +93,38 @@ class Sites:
         held: BySite,
         wanted: Mapping[int, Collection[int]],
         on_failure: Callable[[CheckpointError], None],
+        unwritten: Unwritten | None = None,
     ) -> list[futures.Future[None]] | None:
         """Starts this rank's share of giving each site the `wanted` parts of a checkpoint, each of
-        which some site must hold. Returns None if no site lacks any. All ranks must pass the same
+        which some site or `unwritten` must hold. Returns None if no site lacks any. All ranks must pass the same
         arguments. `on_failure` hears of the files that this rank cannot write."""
+        holders, contents = unwritten or ({}, {})
         routes: dict[tuple[int, int], list[int]] = defaultdict(list)
         for site in sorted(wanted):
             for part in sorted(set(wanted[site]) - held[site].get(key, set())):
                 sources = [other for other in sorted(held) if part in held[other].get(key, ())]
-                source = sources[site % len(sources)]
-                routes[self.keeper(source, part), self.keeper(site, part)].append(part)
+                sender = (
+                    self.keeper(sources[site % len(sources)], part) if sources else holders[part]
+                )
+                if self.of_rank[sender] != site:
+                    routes[sender, self.keeper(site, part)].append(part)
         own, jobs = self.channel.rank, []
         for (sender, receiver), parts in routes.items():
             if own == sender:
-                files = self._opened(key, parts)
+                files = self._opened(key, parts, contents)
                 jobs.append(partial(send_files, self.channel, receiver, files, self.throttle.limit))
             elif own == receiver:
                 jobs.append(partial(self._receive, sender, key, parts, on_failure))
         return [in_background(partial(self.channel.run, job)) for job in jobs] if routes else None
 
-    def _opened(self, key: Key, parts: list[int]) -> Iterator[BinaryIO]:
+    def _opened(
+        self, key: Key, parts: list[int], contents: Mapping[int, bytes]
+    ) -> Iterator[BinaryIO]:
         for part in parts:
             try:
                 file: BinaryIO = self.folder.file(key, part).open("rb", buffering=0)
-            except OSError:  # The receiver reports the file.
-                file = io.BytesIO()
+            except OSError:  # If it is not in memory either, the receiver reports it.
+                file = io.BytesIO(contents.get(part, b""))
             with file:
                 yield file
 

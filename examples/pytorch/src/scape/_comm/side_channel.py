@@ -10,6 +10,7 @@ from __future__ import annotations
 import secrets
 import threading
 from collections.abc import Callable
+from concurrent import futures
 from concurrent.futures import Future
 from functools import partial
 from typing import TypeVar
@@ -30,6 +31,7 @@ from .transport import HOST, carrier
 
 T = TypeVar("T")
 
+END_SECONDS = 2
 # Each thread that gathers has a tag of its own, and so has each direction of a stream.
 FOREGROUND, BACKGROUND, CHUNKS, RECEIPTS = range(4)
 
@@ -62,6 +64,7 @@ class SideChannel:
         parent, self.name = link_of(group), first_object(group, secrets.token_hex(8))
         self.rank, self.size = group.rank(), group.size()
         self.timeout = c10d.group_timeout(group, carrier(group, device))
+        self._waits: list[Future[None]] = []
         self._lifeline = Lifeline() if parent is None else parent.lifeline.branch()
         store, address = (parent.store, parent.address) if parent else (c10d.store_of(group), None)
         if parent is not None and parent.job_size > self.size:
@@ -82,15 +85,29 @@ class SideChannel:
     def run(self, blocking: Callable[[], T]) -> T:
         """Calls a function that waits for messages. If that fails, it closes the channel, so that
         every rank's waits raise PeerError."""
+
+        def watched() -> T:
+            self._waits.append(ended := Future[None]())
+            try:
+                return blocking()
+            finally:
+                self._waits.remove(ended)
+                ended.set_result(None)
+
         try:
             with explain_errors():
-                return self._lifeline.run(blocking)
+                return self._lifeline.run(watched)
         except BaseException as error:
             self.close(f"a transfer has failed ({without_prefix(error.__cause__ or error)})")
             raise
 
     def close(self, reason: str) -> None:
         self._lifeline.cut(reason)
+
+    def let_threads_end(self) -> None:
+        """Call it on a closed channel before the interpreter exits, which a thread that returns
+        from gloo would then abort. One that stays in the middle of a message does no harm."""
+        futures.wait([*self._waits], END_SECONDS)
 
     def send(self, message: bytearray | memoryview, peer: int, tag: int) -> dist.Work:
         return self._link.backend.send(tensors_of(message), peer, tag)

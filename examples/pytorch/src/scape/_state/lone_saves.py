@@ -11,6 +11,7 @@ import copy
 import time
 from collections import OrderedDict
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 import torch.distributed as dist
@@ -18,11 +19,13 @@ import torch.distributed as dist
 from .._comm.communicator import Communicator
 from .._comm.lifeline import link_of
 from .._torch import c10d
+from .._torch.patches import Patch, wrap
 
 # Rank 0 waits this long for the others, and they wait for the group's timeout, because rank 0 often
 # has more to write.
 PATIENCE_SECONDS = 30.0
 _POLL_SECONDS = 0.01
+_CONTAINERS, _MOST_LEVELS, _MOST_CHILDREN = (dict, list, tuple), 7, 64
 
 
 class Meeting:
@@ -61,8 +64,11 @@ class Part(dict[str, Any]):
         super().__init__(entries)
         self._meeting = meeting
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def expect_all_save(self) -> None:
         self._meeting.expect_all("have saved their state_dict()")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        self.expect_all_save()
         return OrderedDict, (), None, None, iter(self.items())
 
     def __copy__(self) -> Part:
@@ -70,3 +76,23 @@ class Part(dict[str, Any]):
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Part:
         return Part(copy.deepcopy({**self}, memo), self._meeting)
+
+
+def guard_torch_save() -> None:
+    """Makes torch.save() raise before it has emptied the file, which may hold the last checkpoint."""
+    wrap(Patch.SAVE, _save)
+
+
+def _save(save: Any, obj: object, *args: Any, **kwargs: Any) -> Any:
+    level = [obj]
+    for _ in range(_MOST_LEVELS):  # A part that lies deeper raises only when it is pickled.
+        for part in (each for each in level if isinstance(each, Part)):
+            part.expect_all_save()
+        inner = (
+            each.values() if isinstance(each, dict) else each
+            for each in level
+            if isinstance(each, _CONTAINERS)
+        )
+        children = (child for each in inner for child in islice(each, _MOST_CHILDREN))
+        level = [*{id(child): child for child in children}.values()]
+    return save(obj, *args, **kwargs)

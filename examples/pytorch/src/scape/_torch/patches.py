@@ -44,6 +44,8 @@ class Patch(Enum):
     # Used by _state/dcp.py.
     PLANNER = "distributed.checkpoint.DefaultLoadPlanner.set_up_planner", "reshard in dcp.load"
     READER = "distributed.checkpoint.FileSystemReader.read_data", "read only its part of a state"
+    # Used by _state/lone_saves.py.
+    SAVE = "save", "refuse a save of one rank's state before the file is overwritten"
     # Used by _optimizer/full_state.py.
     FULL_STATE = "distributed.checkpoint.state_dict._get_optim_state_dict", "gather a full state"
     SET_STATE = "distributed.checkpoint.state_dict._load_optim_state_dict", "load a full state"

@@ -129,7 +129,7 @@ def resume(folder, lost, options):
     ("count", "lost", "unaware", "sizes", "options"),
     [
         pytest.param(3, [0], [], [1, 2, 4], {}, id="plain"),
-        pytest.param(3, [1], [0], [3], {**OVERLAP, **HALVES}, id="buckets, one unaware"),
+        pytest.param(3, [1], [2], [3], {**OVERLAP, **HALVES}, id="buckets, one unaware"),
         pytest.param(3, [2], [], [2], {"delay": 1, "save_mean_residual": True}, id="delay"),
         pytest.param(4, [3], [], [2], NODES, id="nodes"),
         pytest.param(3, [2], [1], [2], {"delay": 1, **OVERLAP}, marks=pytest.mark.slow, id="all"),

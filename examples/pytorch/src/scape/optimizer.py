@@ -479,8 +479,8 @@ class SparseOptimizer(torch.optim.Optimizer):
     @on_own_device
     def state_dict(self) -> dict[str, Any]:
         """This rank's part of the state, which is what torch.distributed.checkpoint wants from each
-        rank; on one that `consolidate_state_dict` chose, the whole state. Pickling a part, as
-        `torch.save` does, waits for the other ranks to pickle theirs, or raises RuntimeError.
+        rank; on one that `consolidate_state_dict` chose, the whole state. Pickling rank 0's part,
+        as `torch.save` does, waits for the other ranks to pickle theirs, or raises RuntimeError.
 
         With `save_mean_residual` every rank calls it, unless all have called it or
         `consolidate_state_dict` since the last step.

@@ -21,8 +21,6 @@ from .._comm.lifeline import link_of
 from .._torch import c10d
 from .._torch.patches import Patch, wrap
 
-# Rank 0 waits this long for the others, and they wait for the group's timeout, because rank 0 often
-# has more to write.
 PATIENCE_SECONDS = 30.0
 _POLL_SECONDS = 0.01
 _CONTAINERS, _MOST_LEVELS, _MOST_CHILDREN = (dict, list, tuple), 7, 64
@@ -35,30 +33,29 @@ class Meeting:
         group, link = replicas.group or dist.group.WORLD, link_of(replicas.group)
         self._store = c10d.store_of(group) if link is None else link.store
         self._key, self._rank, self._size = f"scape {occasion}", replicas.rank, replicas.size
-        self._timeout = c10d.group_timeout(group, replicas.carrier).total_seconds()
 
     def expect_all(self, what: str) -> None:
-        """Raises RuntimeError if the other replicas do not call it too, in time."""
-        seconds = min(PATIENCE_SECONDS, self._timeout) if self._rank == 0 else self._timeout
-        deadline, count = time.monotonic() + seconds, self._size
-        with suppress(dist.DistError):  # The store's host may have exited after it saw all ranks.
-            is_first_time = self._store.add(f"{self._key} {self._rank}", 1) == 1
-            while (seen := self._store.add(self._key, int(is_first_time))) < self._size:
-                if time.monotonic() > deadline:
-                    count = seen
-                    break
-                is_first_time = False
-                time.sleep(_POLL_SECONDS)
-        if count < self._size:
-            raise RuntimeError(
-                f"scape: only {count} of {self._size} ranks {what} within {seconds:.0f} s. Each "
-                "has only a part of the optimizer's state, from which no run could resume. Use "
-                "scape.Checkpoints, or first call consolidate_state_dict() on every rank"
-            )
+        """On rank 0, raises RuntimeError if the other replicas do not call it too, in time. Those
+        wait for nobody, since a rank may save its part after another has failed unnoticed."""
+        if self._rank != 0:
+            with suppress(dist.DistError):  # Rank 0 may have exited with the store.
+                if self._store.add(f"{self._key} {self._rank}", 1) == 1:
+                    self._store.add(self._key, 1)
+            return
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        while (count := 1 + self._store.add(self._key, 0)) < self._size:
+            if time.monotonic() > deadline:
+                raise RuntimeError(
+                    f"scape: only {count} of {self._size} ranks {what} within "
+                    f"{PATIENCE_SECONDS:.0f} s. Each has only a part of the optimizer's state, "
+                    "from which no run could resume. Use scape.Checkpoints, or first call "
+                    "consolidate_state_dict() on every rank"
+                )
+            time.sleep(_POLL_SECONDS)
 
 
 class Part(dict[str, Any]):
-    """One rank's part of the state. It can be pickled only if the other ranks pickle theirs."""
+    """One rank's part of the state. Rank 0 can pickle it only if the other ranks pickle theirs."""
 
     def __init__(self, entries: dict[str, Any], meeting: Meeting) -> None:
         super().__init__(entries)

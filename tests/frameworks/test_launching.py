@@ -136,7 +136,8 @@ def test_sites_train_save_and_resume_over_wireguard(start, tmp_path, record_prop
     """The sites share no folder. One has lost its checkpoints before the second start."""
 
     def on_both(more):
-        command = f"mkdir -p $NODE && cd $NODE && $ENTER env -u GLOO_SOCKET_IFNAME {shell_block(ON_NODES)}"
+        command = "mkdir -p $NODE && cd $NODE && $ENTER env -u GLOO_SOCKET_IFNAME "
+        command += shell_block(ON_NODES)
         command = command.replace("my_train.py", f"../my_train.py {more}")
         both = {"HEAD": wireguard_sites.HEAD, "GPUS": 1, "SCAPE_SECRET": "of this test"}
         hosts = enumerate(" ".join(launcher(h)) for h in wireguard_sites.NODES)

@@ -89,9 +89,9 @@ def test_a_guest_checks_the_hosts_proof():
         guest.sendall(door.MAGIC + bytes(door.NONCE_BYTES))
         guest.sendall(door.ADMITTED + guest.recv(1024)[-trust.PROOF_BYTES :])
 
-    with contextlib.closing(door.Server(listen_on(LOOPBACK), pretend)) as server:
-        with pytest.raises(PermissionError, match="another job"):
-            door.knock((LOOPBACK, server.port), OURS, PATIENCE)
+    server = door.Server(listen_on(LOOPBACK), pretend)
+    with contextlib.closing(server), pytest.raises(PermissionError, match="another job"):
+        door.knock((LOOPBACK, server.port), OURS, PATIENCE)
 
 
 def test_a_door_refuses_an_open_link(target, monkeypatch):

@@ -96,8 +96,9 @@ class Sites:
         unwritten: Unwritten | None = None,
     ) -> list[futures.Future[None]] | None:
         """Starts this rank's share of giving each site the `wanted` parts of a checkpoint, each of
-        which some site or `unwritten` must hold. Returns None if no site lacks any. All ranks must pass the same
-        arguments. `on_failure` hears of the files that this rank cannot write."""
+        which some site or `unwritten` must hold. Returns None if there is nothing to copy. All
+        ranks must pass the same arguments. `on_failure` hears of the files that this rank cannot
+        write."""
         holders, contents = unwritten or ({}, {})
         routes: dict[tuple[int, int], list[int]] = defaultdict(list)
         for site in sorted(wanted):

@@ -226,8 +226,8 @@ def decode(message: bytes | bytearray) -> Any:
 
 
 def checked_lengths(lengths: list[int]) -> list[int]:
-    """Returns the lengths that the ranks have announced for an all-gather. Raises ValueError, before
-    any memory is taken, if they exceed the limit."""
+    """Returns the lengths that the ranks have announced for an all-gather. Raises ValueError,
+    before any memory is taken, if they exceed the limit."""
     if sum(lengths) > MOST_GATHERED_BYTES:
         raise ValueError(
             f"scape: rank {lengths.index(max(lengths))} has announced a message of {max(lengths)} "

@@ -76,7 +76,7 @@ class Part(dict[str, Any]):
 
 
 def guard_torch_save() -> None:
-    """Makes torch.save() raise before it has emptied the file, which may hold the last checkpoint."""
+    """Makes torch.save() raise before it empties the file, which may be the last checkpoint."""
     wrap(Patch.SAVE, _save)
 
 

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-"""This host's addresses, and which of them gloo or NCCL will advertise; neither has an API for it."""
+"""This host's addresses, and which of them gloo or NCCL will advertise; neither has an API for
+it."""
 
 from __future__ import annotations
 

@@ -175,9 +175,8 @@ class StateObjects:
     def _expect_plain(self, own: Sequence[Encoder]) -> None:
         for name, state in zip(self._named, own):
             if held := next((held for held in state.objects if needs_pickle(held.value)), None):
-                raise TypeError(
-                    f"scape: the {type(held.value).__name__} in {name} needs pickle; {PICKLE_ADVICE}"
-                )
+                kind = type(held.value).__name__
+                raise TypeError(f"scape: the {kind} in {name} needs pickle; {PICKLE_ADVICE}")
 
     def _without_optimizers(self) -> ExitStack:
         stack = ExitStack()

@@ -49,7 +49,12 @@ def script(replica, log, *, loads=0, epoch=10**9, options=None, in_step=None, **
         how = {"model": model, "ramp_steps": 0, "ranks_per_node": ranks, **(options or {})}
         return model, scape.SparseAdamW(model.parameters(), **how)
 
+    def count_as_one_training():
+        """The replicas' states stand for checkpoints of one training."""
+        optimizer._training.lineage = optimizer._training.lineage._replace(training=1)
+
     def take_step(step):
+        count_as_one_training()
         loss_of(model, step).backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -63,8 +68,7 @@ def script(replica, log, *, loads=0, epoch=10**9, options=None, in_step=None, **
         saved = model.state_dict(), optimizer.state_dict()
         model, optimizer = build()
         model.load_state_dict(saved[0]), optimizer.load_state_dict(saved[1])
-    # The replicas' states stand for checkpoints of one training.
-    optimizer._training.lineage = optimizer._training.lineage._replace(training=1)
+    count_as_one_training()
     member = Membership(optimizer, **arguments)
     signal.signal(signal.SIGTERM, lambda *_: member.leave())
     total = member.step // epoch * epoch

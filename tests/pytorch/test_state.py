@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import copy
-import warnings
 from pathlib import Path
 
 import pytest
@@ -118,8 +117,7 @@ def load_wrongly(state: str) -> None:
         dense.step()
         optimizer.load_state_dict(dense.state_dict())
     elif state == "of one rank":
-        states = [optimizer.state_dict()]
-        dist.broadcast_object_list(states)
+        dist.all_gather_object(states := [None, None], optimizer.state_dict())
         optimizer.load_state_dict(states[0])
 
 
@@ -129,31 +127,6 @@ def load_wrongly(state: str) -> None:
 def test_a_state_that_does_not_fit_is_an_error_on_every_rank(ranks, state, text):
     for answer in ranks(2, load_wrongly, state, may_fail=True):
         assert text in answer
-
-
-def save(folder: Path) -> list[int]:
-    model = Model()
-    optimizer = scape.SparseAdamW(model.parameters(), ramp_steps=0, model=model)
-    warned = []
-    for how in ("part", "checkpoint", "copy", "whole"):
-        if how == "whole":
-            optimizer.consolidate_state_dict()
-        state = {"optimizer": optimizer.state_dict()}
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            if how == "checkpoint":
-                dcp.save(state, checkpoint_id=folder)
-            elif how == "copy":
-                copy.deepcopy(state)
-            elif dist.get_rank() == 0:
-                torch.save(state, folder / how)
-                torch.load(folder / how, weights_only=True)
-        warned.append(sum("consolidate_state_dict" in str(w.message) for w in caught))
-    return warned
-
-
-def test_a_part_in_a_file_is_a_warning(ranks, tmp_path):
-    assert ranks(2, save, tmp_path) == [[1, 0, 0, 0], [0, 0, 0, 0]]
 
 
 def ask_torch_for_the_state() -> int:

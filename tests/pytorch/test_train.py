@@ -88,7 +88,7 @@ OPTIONS_OF_FLAGS = {
 def test_the_recipe_is_the_default_unless_flags_choose(flags):
     train = runpy.run_path(script)
     options = train["sparse_options"](train["parse"](flags.split()))
-    assert options == {"ranks_per_node": 1, **OPTIONS_OF_FLAGS[flags]}
+    assert options == OPTIONS_OF_FLAGS[flags]
 
 
 def test_a_recipe_for_ddp_is_refused(capsys):

@@ -32,6 +32,7 @@ from ._comm.error_text import without_prefix
 from ._comm.lifeline import PeerError, link_of
 from ._comm.notices import announce
 from ._comm.side_channel import SideChannel
+from ._frameworks import deliver_after_load
 from ._watch.audit import listed
 from .optimizer import SparseOptimizer
 
@@ -340,9 +341,8 @@ class Checkpoints:
         together(channel, lambda: restore(others))
         _, self._infinities = nonfinite_in(state)
         for optimizer in state.optimizers.values():
-            # An undelayed step needs its gradient at weights that have the pending update.
-            if not (optimizer._replica.delays() or optimizer._training.leader):
-                optimizer.deliver()
+            if optimizer._training.leader is None:
+                deliver_after_load(optimizer)
 
 
 def _difference(own: _Intent, every: list[_Intent]) -> str | None:

@@ -41,12 +41,11 @@ def _union(first: Listing, second: Listing) -> Listing:
 
 
 class Courier:
-    """Attributes:
-    failures: the messages about files that this rank could not write, until the script has them.
-    """
+    """Runs the rounds of one set of ranks. It appends to `failures` a message for each file that
+    this rank cannot write."""
 
     def __init__(self, sites: Sites, keep: int, failures: list[str]) -> None:
-        self.sites, self._keep, self.failures = sites, keep, failures
+        self.sites, self._keep, self._failures = sites, keep, failures
         self._busy: list[Key] = []  # These are being written or copied, or are about to be.
         self._unwritten: dict[Key, dict[int, bytes]] = {}  # These are of the last save alone.
         self._writes: list[futures.Future[None]] = []
@@ -114,7 +113,7 @@ class Courier:
 
     def _note_failure(self, error: CheckpointError) -> None:
         log.error("scape, rank %d: %s", self.sites.channel.rank, error)
-        self.failures.append(str(error))
+        self._failures.append(str(error))
 
     def _round(self, run: Run | None, writes: list[futures.Future[None]]) -> None:
         held = self._tidy_during(writes, run)

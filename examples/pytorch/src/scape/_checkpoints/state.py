@@ -15,8 +15,10 @@ from ..optimizer import SparseOptimizer
 
 
 class State:
-    """Attributes:
-    optimizers: scape's optimizers by name. The first one's ranks are those of the job.
+    """Validates the argument `state` of Checkpoints, and reads and restores its entries.
+
+    Attributes:
+        optimizers: scape's optimizers by name. The first one's ranks are those of the job.
     """
 
     def __init__(self, entries: Mapping[str, Any]) -> None:

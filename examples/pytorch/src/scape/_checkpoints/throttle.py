@@ -25,9 +25,11 @@ IDLE_STEPS, LEAST_IDLE_SECONDS = 4, 2.0  # After so long without a step, there i
 
 
 class Throttle:
-    """Attributes:
-    is_busy: whether any rank is writing or copying files.
-    is_awaited: whether the script is waiting for the copies.
+    """Chooses the copies' window from the times of the steps.
+
+    Attributes:
+        is_busy: whether any rank is writing or copying files.
+        is_awaited: whether the script is waiting for the copies.
     """
 
     def __init__(self) -> None:

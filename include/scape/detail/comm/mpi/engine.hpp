@@ -30,6 +30,7 @@
 #include <scape/context/host.hpp>
 #include <scape/detail/base/comm_lock.hpp>
 #include <scape/detail/comm/collective_arguments.hpp>
+#include <scape/detail/comm/long_wait.hpp>
 #include <scape/detail/comm/mpi/operation.hpp>
 #include <scape/detail/comm/mpi/recovery.hpp>
 #include <scape/detail/comm/mpi/remains.hpp>
@@ -363,9 +364,15 @@ class mpi_engine {
         until = now + shortest_grace;
       return now >= until;
     };
+    long_wait watch({operation.name.operation, rank(), size()});
     for (mpi_backoff pause; !advance(operation, is_late(), ctx); pause()) {
       if (has_failed()) return false;
+      watch.check([&] {
+        std::lock_guard const lock(mutex_);
+        return operation.missing();
+      });
     }
+    watch.end();
     return true;
   }
   //! It takes the mutex, because another thread may be aborting a hierarchy.

@@ -24,8 +24,10 @@
 #include <mutex>
 #include <optional>
 #include <utility>
+#include <vector>
 
 #include <scape/context/host.hpp>
+#include <scape/detail/comm/long_wait.hpp>
 #include <scape/detail/comm/threads/thread_blame.hpp>
 
 namespace scape::detail {
@@ -175,6 +177,7 @@ class thread_engine : public thread_blame {
     // Nobody else starts the other side of a message to oneself.
     bool const alone = ticket.message != nullptr && ticket.message->call.root == ticket.rank;
     std::optional<clock::time_point> until;
+    long_wait watch({ticket.operation, ticket.rank, size()});
     state(ticket.rank).waits = &ticket;
     auto at = progress::waiting;
     while (at = advance(lock, ticket, until && clock::now() >= *until),
@@ -182,11 +185,26 @@ class thread_engine : public thread_blame {
       if (at == progress::waiting && !until) {
         until = clock::now() + (alone ? std::chrono::milliseconds(0) : deadline_);
       }
-      pause(lock, state_of(ticket), at == progress::waiting ? until : std::nullopt);
+      std::optional<clock::time_point> wake;
+      if (at == progress::waiting && until) {
+        watch.check([&] { return absent(ticket); });
+        wake = std::min(*until, watch.due());
+      }
+      pause(lock, state_of(ticket), wake);
     }
     state(ticket.rank).waits = nullptr;
     release(ticket);
+    if (at == progress::complete) watch.end();
     return at == progress::complete;
+  }
+  //! Returns the ranks that have not started their side of the ticket's operation.
+  [[nodiscard]] SCAPE_COLD std::vector<int> absent(thread_ticket const& ticket) {
+    if (ticket.message != nullptr) return {ticket.message->call.root};
+    std::vector<int> ranks;
+    for (int r = 0; r < size(); ++r) {
+      if (state(r).started <= ticket.sequence) ranks.push_back(r);
+    }
+    return ranks;
   }
 
   void release(thread_ticket const& ticket) noexcept {

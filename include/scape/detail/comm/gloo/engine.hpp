@@ -36,6 +36,7 @@
 #include <scape/detail/comm/gloo/operation.hpp>
 #include <scape/detail/comm/gloo/sockets.hpp>
 #include <scape/detail/comm/gloo/verdict.hpp>
+#include <scape/detail/comm/long_wait.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
@@ -206,11 +207,15 @@ class gloo_engine {
   //! Waits for an operation, and returns whether it has succeeded.
   bool finish(std::unique_lock<std::mutex>& lock, gloo_operation& op) {
     auto const until = clock::now() + deadline_;
+    long_wait watch({op.header.operation(), rank(), size()});
     while (op.open_halves > 0 && !has_ended_) {
       give_up_if_hopeless(op, until);
-      done_.wait_until(lock, failure_ ? clock::now() + grace : std::min(until, doomed_from_));
+      watch.check([&] { return op.missing(); });
+      auto const wake = std::min({until, doomed_from_, watch.due()});
+      done_.wait_until(lock, failure_ ? clock::now() + grace : wake);
     }
     if (op.open_halves > 0) return false;
+    watch.end();
     op.number = gloo_operation::unused;
     return true;
   }

@@ -7,12 +7,14 @@ import os
 import time
 from collections.abc import Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from .._torch import c10d
+from .._torch.profiling import named
 from .aborts import abort
 from .connections import (
     backend_of,
@@ -24,6 +26,7 @@ from .connections import (
 )
 from .host.mailbox import Transfer
 from .lifeline import link_of
+from .long_waits import Wait
 
 ASK_SECONDS = 1.0  # the interval at which a long wait checks the store for a peer's abort
 
@@ -83,11 +86,22 @@ def wait_for(
     nccl_timeout: timedelta | None = None,
 ) -> None:
     """Waits for all `works`. Call it within guarded(). Closing a standalone group interrupts it."""
+    if not works:
+        return
     link = link_of(group)
-    for work in works:
-        if on.type == "cuda" and checks_waits(group, on):
-            _wait_on_host(group or dist.group.WORLD, work, on, nccl_timeout)
-        elif link is None or isinstance(work, Transfer):
-            work.wait()
-        else:
-            link.lifeline.run(work.wait)
+    with named("messages"), Wait(partial(_own_and_missing, group, works)):
+        for work in works:
+            if on.type == "cuda" and checks_waits(group, on):
+                _wait_on_host(group or dist.group.WORLD, work, on, nccl_timeout)
+            elif link is None or isinstance(work, Transfer):
+                work.wait()
+            else:
+                link.lifeline.run(work.wait)
+
+
+def _own_and_missing(group: dist.ProcessGroup | None, works: Sequence[Any]) -> tuple[int, set[int]]:
+    """Returns this rank's number in the job, and those of the peers that `works` wait for. Only a
+    Transfer knows them, unless there is just one peer."""
+    ranks, own = dist.get_process_group_ranks(group or dist.group.WORLD), dist.get_rank(group)
+    missing = {peer for work in works if isinstance(work, Transfer) for peer in work.missing()}
+    return ranks[own], {ranks[peer] for peer in ({1 - own} if len(ranks) == 2 else missing)}

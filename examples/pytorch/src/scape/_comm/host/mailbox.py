@@ -107,7 +107,14 @@ class Transfer:
         self._mailbox, self.number, self.hears_all = mailbox, 0, True
         self.works = _Works()
         self.deliveries: list[Delivery] = []
+        self.first_seals: list[int] = []  # Where each peer's entries begin in `works.seals`.
         self._has_arrived = False
+
+    def missing(self) -> list[int]:
+        """Returns the peers whose messages have not all arrived. Any thread may call it."""
+        seals = [memory[at : at + len(seal)] == seal for memory, at, seal in [*self.works.seals]]
+        ranges = zip(self._mailbox.peers, self.first_seals, [*self.first_seals[1:], len(seals)])
+        return [peer for peer, first, end in ranges if not all(seals[first:end])]
 
     def is_completed(self) -> bool:
         """Whether all messages have arrived, so that wait() will not block on another rank."""
@@ -335,6 +342,7 @@ class Mailbox:
         receive_short, number = self._main.receive_short, self._count
         for peer in self.peers:
             size = sum(map(len, parts := of[peer]))
+            transfer.first_seals.append(len(works.seals))
             if size == 0:
                 transfer.hears_all = False
             elif size <= longest:

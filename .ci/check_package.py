@@ -36,7 +36,8 @@ NOT_TORCH = {
     "scape": "_asdict _fields _replace _getframe",
     "scape._check.watchdog": "_exit",
     "scape.integrations.accelerate": "_dataloaders _models _save_model_state_pre_hook _schedulers",
-    "scape.integrations.lightning": "_num_ready_batches_reached _skip_backward",
+    "scape.integrations.lightning": "_num_ready_batches_reached _skip_backward "
+    "_batches_that_stepped _logger_connector",
     "scape.integrations.megatron": "_filter_and_reorder_param_groups _get_param_groups "
     "_GLOBAL_RERUN_STATE_MACHINE _GLOBAL_RUN_CONFIG _GLOBAL_TRAIN_STATE",
     "scape.integrations.torchtitan": "_post_init _register_optimizer_hooks _should_save _update "

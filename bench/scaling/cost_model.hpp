@@ -125,6 +125,18 @@ struct side_work {
           on.nccl_contention * transfer};
 }
 
+struct phase_milliseconds {
+  double check = 0;  //!< The gradient's norm, and the check for Inf and NaN.
+  double mask = 0;   //!< The wait for this step's mask.
+  double reduce_scatter = 0;
+  double rebuild = 0;     //!< The mean's norm, clipping and the rule.
+  double all_gather = 0;  //!< That of the weight update.
+  double select = 0;      //!< The top-k of the next mask.
+  [[nodiscard]] double total() const noexcept {
+    return check + mask + reduce_scatter + rebuild + all_gather + select;
+  }
+};
+
 //! A step of rank 0, which has as much to do as any. Phases count the time that nothing hides.
 struct step_prediction {
   int ranks = 1;
@@ -132,7 +144,7 @@ struct step_prediction {
   scape::step_bytes bytes = {};  //!< received
   double compute = 0;            //!< milliseconds
   //! mask: what compute does not hide of its gathering.
-  scape::step_milliseconds milliseconds = {};
+  phase_milliseconds milliseconds = {};
 
   [[nodiscard]] double total() const noexcept { return compute + milliseconds.total(); }
 };
@@ -184,7 +196,8 @@ struct step_prediction {
     mask_words = std::max(mask_words, code.words());
   }
   mask_words = std::min(mask_words + mask_words % 2, layout.words_per_shard());
-  auto const small = std::int64_t{sizeof(double)} * (ranks - 1);
+  // The ranks' times travel with each flag and norm.
+  auto const small = 2 * std::int64_t{sizeof(double)} * (ranks - 1);
 
   step_prediction p{.ranks = ranks, .compute = 1e3 * on.compute};
   p.bytes = {.values = (ranks - 1) * own,

@@ -28,13 +28,13 @@ struct bucket_costs {
 
 //! What each phase adds to the compute, of which the backward pass is two thirds. Compute is spread
 //! evenly over the buckets.
-[[nodiscard]] inline scape::step_milliseconds exposed(machine const& on, bucket_costs const& c) {
+[[nodiscard]] inline phase_milliseconds exposed(machine const& on, bucket_costs const& c) {
   double const buckets = c.buckets, forward = 1e3 * on.compute / 3, backward = 2 * forward;
   // Both passes run beside the side work of all buckets but one.
   auto const delay = [&](side_work const& w, int group = 1) {
     return on.contention * (buckets - 1) * w.kernels + (buckets - group) * w.held;
   };
-  scape::step_milliseconds ms{.rebuild = c.norm};
+  phase_milliseconds ms{.rebuild = c.norm};
 
   auto const updates = buckets * c.update.total();
   auto const forward_end =

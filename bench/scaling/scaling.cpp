@@ -248,13 +248,13 @@ std::vector<run> sweep(settings const& s) {
   return runs;
 }
 
-constexpr std::pair<char const*, double scape::step_milliseconds::*> phases[] = {
-    {"check", &scape::step_milliseconds::check},
-    {"reduce_scatter", &scape::step_milliseconds::reduce_scatter},
-    {"rebuild", &scape::step_milliseconds::rebuild},
-    {"all_gather", &scape::step_milliseconds::all_gather},
-    {"select", &scape::step_milliseconds::select},
-    {"mask", &scape::step_milliseconds::mask}};
+constexpr std::pair<char const*, double scaling::phase_milliseconds::*> phases[] = {
+    {"check", &scaling::phase_milliseconds::check},
+    {"reduce_scatter", &scaling::phase_milliseconds::reduce_scatter},
+    {"rebuild", &scaling::phase_milliseconds::rebuild},
+    {"all_gather", &scaling::phase_milliseconds::all_gather},
+    {"select", &scaling::phase_milliseconds::select},
+    {"mask", &scaling::phase_milliseconds::mask}};
 
 // f(index of the run, its step, the first run's step on as many ranks) for all steps.
 template <class F>

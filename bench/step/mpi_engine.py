@@ -28,7 +28,7 @@ def result_of(row: dict[str, str]) -> Result:
         step_ms=float(row["step_ms"]),
         received_mb=float(row["wire_bytes"]) / 1e6,
         model_ms=float(row["predicted_ms"]),
-        phases_ms=[float(row[f"{phase.replace('_', '-')}_ms"]) for phase in PHASES],
+        phases_ms=[float(row[f"{phase}_ms"]) for phase in PHASES],
     )
 
 

@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 ALONE = "alone"
-PHASES = ("check", "mask", "reduce_scatter", "rebuild", "all_gather", "select")
+PHASES = ("late", "transfer")
 
 
 class Point(NamedTuple):

@@ -95,9 +95,9 @@ def typical(times: list[float]) -> float:
     )
 
 
-def phases_ms(run: Run, device: torch.device) -> list[float]:
-    """Of scape's last step. On GPUs its report has only the times of enqueuing."""
-    report = report_of(run) if device.type == "cpu" else {}
+def phases_ms(run: Run) -> list[float]:
+    """Returns the times that scape reports of its last step."""
+    report = report_of(run)
     return [report[f"{phase}_ms"] for phase in PHASES if report]
 
 
@@ -131,14 +131,14 @@ def measure(workload: Workload, peer: Peer, device: torch.device) -> Result:
     counts = [n for of in (warmup, timed) for n in intervals(of, workload.interval)]
     if workload.back_to_back:
         times = time_back_to_back(run, warmup, timed, device)
-        counts, rows = [], [[*times, *phases_ms(run, device)]]
+        counts, rows = [], [[*times, *phases_ms(run)]]
     for count in counts:
         wall, cpu = time_steps(run, count, device, traffic if evaluate else None)
         steps, seconds = steps + count, seconds + wall
         if evaluate:
             curve.append(Point(steps, seconds, mean(traffic.received), mean(evaluate())))
         if steps > warmup:
-            rows.append([1e3 * wall / count, 1e3 * cpu / count, *phases_ms(run, device)])
+            rows.append([1e3 * wall / count, 1e3 * cpu / count, *phases_ms(run)])
             if seconds > workload.seconds:
                 break
     step_ms, cpu_ms, *phases = (statistics.median(column) for column in zip(*rows))

@@ -400,9 +400,11 @@ scape_status scape_get_report(scape_optimizer* optimizer, scape_report* report) 
   return call("get_report", optimizer, [&](caller op, auto& self) {
     auto const size = size_of<scape_report>(op, report, "report");
     auto const last = self.optimizer().report();
-    write_struct(
-        op, report, size, "report",
-        scape_report{size, last.step, last.skipped_steps, last.bytes.total(), last.gradient_norm});
+    auto const& ms = last.milliseconds;
+    write_struct(op, report, size, "report",
+                 scape_report{size, last.step, last.skipped_steps, last.bytes.total(),
+                              last.gradient_norm, ms.wait, ms.transfer, last.link_mbit_per_s,
+                              ms.late, last.late_rank, ms.total_wait});
   });
 }
 

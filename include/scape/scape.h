@@ -190,11 +190,19 @@ typedef struct {
   int64_t skipped_steps;   //!< How many steps of the run were skipped for an Inf or a NaN.
   int64_t bytes_received;  //!< By this rank; with nodes, from other nodes.
   double gradient_norm;    //!< With max_norm: the norm of the damped values sent, unclipped.
+
+  double wait_ms;      //!< How long training stood still for the step's communication.
+  double transfer_ms;  //!< How long that communication took, once the last rank had its gradient.
+  //! What this rank received during the transfer, over that time. The link is no slower.
+  double link_mbit_per_s;
+  double late_ms;        //!< How long after the first rank `late_rank` had its gradient.
+  int64_t late_rank;     //!< The rank or node that had its gradient last; -1 if none was later.
+  double total_wait_ms;  //!< The sum of `wait_ms` since the start, the last load or regroup.
 } scape_report;
 
 // clang-format off
 //! Initializes a scape_report.
-#define SCAPE_REPORT_INITIALIZER {sizeof(scape_report), 0, 0, 0, 0.0}
+#define SCAPE_REPORT_INITIALIZER {sizeof(scape_report), 0, 0, 0, 0.0, 0.0, 0.0, 0.0, 0.0, -1, 0.0}
 // clang-format on
 
 //! Moves host memory between ranks, for SCAPE_C_STAGED and SCAPE_C_HOST. Get one from

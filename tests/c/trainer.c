@@ -182,6 +182,9 @@ void test_bits_of_cpp(c_rank const* self, scape_settings settings, char const* f
                 "the weights of the C++ optimizer");
     expect_true(last.gradient_norm == want.gradient_norm, "the norm of the C++ optimizer");
     expect_true(last.step == step_count - 1 && last.skipped_steps == 1, "one skipped step");
+    expect_true(last.transfer_ms >= 0 && last.total_wait_ms >= last.wait_ms &&
+                    last.total_wait_ms + last.transfer_ms > 0,
+                "the times of a step");
     expect_true((last.bytes_received > 0) == (want.bytes_received > 0), "bytes between nodes");
   }
 }

@@ -92,8 +92,8 @@ TEST_CASE_TEMPLATE("at 10 % a node's link carries at most 5 % of dense bf16", B,
       auto const report = r.train_until(2);
       auto const received = link.gathers.bytes + link.exchanges.bytes - before;
       CHECK(link.pending == 1);  // the next mask overlaps with the forward pass
-      // Three seals, and for each small all-gather of 8 bytes a seal and 8 bytes of padding.
-      auto const seals = B::cuda ? 48 + 3 * report.bytes.control : 0;
+      // Three seals, and one for each small all-gather of 16 bytes.
+      auto const seals = B::cuda ? 48 + report.bytes.control : 0;
       CHECK(received == report.bytes.total() + seals);
       auto const all = r.gathered(received);
       auto const node = std::span(all).subspan(at(ranks.node() * width), at(width));

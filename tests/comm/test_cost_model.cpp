@@ -70,15 +70,15 @@ TEST_CASE("the bytes are those that the optimizer reports") {
 }
 
 TEST_CASE("a dense step, by hand") {
-  // 1024 floats on 4 ranks: 3 messages of 1024 bytes each way, and 3 of 8.
+  // 1024 floats on 4 ranks: 3 messages of 1024 bytes each way, and 3 of 16.
   auto const p = predict(slow, layout(1024, 4),
                          {.density = 1, .format = wire::float32, .master_weights = false});
   CHECK(p.bytes.values == 3072);
   CHECK(p.bytes.weights == 3072);
   CHECK(p.bytes.mask == 0);
-  CHECK(p.bytes.control == 24);
+  CHECK(p.bytes.control == 48);
   auto const& ms = p.milliseconds;
-  CHECK(ms.check == Approx(1e3 * (4 * 1024 * 0x1p-30 + 3 * 0x1p-10 + 24 * 0x1p-20)));
+  CHECK(ms.check == Approx(1e3 * (4 * 1024 * 0x1p-30 + 3 * 0x1p-10 + 48 * 0x1p-20)));
   CHECK(ms.reduce_scatter == Approx(1e3 * ((12.125 * 1024 + 4096) * 0x1p-30 + 6 * 0x1p-10)));
   CHECK(ms.rebuild == Approx(1e3 * (20.125 * 256 + 5 * 1024) * 0x1p-30));
   CHECK(ms.all_gather == Approx(1e3 * ((8.125 * 768 + 3072) * 0x1p-30 + 6 * 0x1p-10)));

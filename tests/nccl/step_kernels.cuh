@@ -111,18 +111,18 @@ TEST_CASE("shards of many tiles and scan segments have the host's bits") {
   with_host_bits<bfloat16>(repeated_layout(mixed(20'000, 64), 4), o);
 }
 
-TEST_CASE("a step takes at most 20 launches, whatever the number of ranks") {
+TEST_CASE("a step takes at most 23 launches, whatever the number of ranks") {
   auto const large = with_host_bits(repeated_layout(mixed(16'448, 16), 8), clipped);
-  CHECK(large.launches == 16);
+  CHECK(large.launches == 19);
   CHECK(large.fills == 2);
   for (int const ranks : {64, 130}) {
-    CHECK(with_host_bits(repeated_layout(mixed(256, 8), ranks), clipped).launches == 16);
+    CHECK(with_host_bits(repeated_layout(mixed(256, 8), ranks), clipped).launches == 19);
   }
-  CHECK(with_host_bits(repeated_layout(mixed(2048, 8), 8, 8), clipped).launches == 20);
+  CHECK(with_host_bits(repeated_layout(mixed(2048, 8), 8, 8), clipped).launches == 23);
   auto dense = clipped;
   dense.density = 1;
   for (int const ranks : {8, 66}) {
-    CHECK(with_host_bits(repeated_layout({{.length = 64}}, ranks), dense).launches == 11);
+    CHECK(with_host_bits(repeated_layout({{.length = 64}}, ranks), dense).launches == 14);
   }
 }
 

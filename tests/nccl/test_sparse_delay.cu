@@ -13,6 +13,7 @@
 #include <scape/scape.cuh>
 
 #include "cases/delay.hpp"
+#include "cases/step_times.hpp"
 #include "support/raises.hpp"
 #include "support/runtime_calls.hpp"
 #include "support/warning_log.hpp"
@@ -46,6 +47,10 @@ TEST_CASE("neither the host nor the trainer's stream waits for a delayed step") 
       r.opt.synchronize();
     });
   }
+}
+
+TEST_CASE("the devices' clocks name the rank that slept") {
+  nccl_backend::ranks(2, [](auto& comm) { step_times::check_sleeping_rank<nccl_backend>(comm); });
 }
 
 TEST_CASE("a delayed step works on an offloaded residual") {

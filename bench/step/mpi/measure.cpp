@@ -142,8 +142,7 @@ class trainer {
       auto const& report = step();
       times.push_back(milliseconds_since(start));
       auto const& ms = report.milliseconds;
-      std::array<double, 6> const phases = {ms.check,   ms.mask,       ms.reduce_scatter,
-                                            ms.rebuild, ms.all_gather, ms.select};
+      std::array const phases = {ms.wait - ms.transfer, ms.transfer};
       for (std::size_t i = 0; i < phases.size(); ++i) own.phases[i] += phases[i];
       own.wire += static_cast<double>(report.bytes.total());
     }
@@ -158,14 +157,14 @@ class trainer {
     }
     std::ranges::nth_element(all, all.begin() + std::ssize(all) / 2);
     result.step = all[all.size() / 2];
-    std::array<double, 8> sums = {};
+    std::array<double, 4> sums = {};
     std::ranges::copy(own.phases, sums.begin());
-    sums[6] = own.wire;
-    sums[7] = own.counted;
+    sums[2] = own.wire;
+    sums[3] = own.counted;
     for (auto const& rank : scape::gather(ctx, *comm_, sums)) {
-      for (std::size_t i = 0; i < 6; ++i) result.phases[i] += rank[i] / (count * comm_->size());
-      result.wire += rank[6] / (count * comm_->size());
-      result.counted += rank[7] / (count * comm_->size());
+      for (std::size_t i = 0; i < 2; ++i) result.phases[i] += rank[i] / (count * comm_->size());
+      result.wire += rank[2] / (count * comm_->size());
+      result.counted += rank[3] / (count * comm_->size());
     }
     return result;
   }
@@ -201,16 +200,21 @@ class trainer {
     scape::host_buffer const scratch(optimizer::scratch_bytes(alone, options));
     optimizer local(self, alone, options, storage.bytes());
     // Of all elements, and of the own shard.
-    auto const phases = [](scape::step_milliseconds const& ms) {
+    auto const phases = [](scaling::phase_milliseconds const& ms) {
       return std::array{ms.check + ms.reduce_scatter, ms.rebuild + ms.select};
     };
     std::array<std::vector<double>, 2> times;
     auto weights = weights_;
     for (int t = 0; t < 7; ++t) {
       static_cast<void>(scape::gather({}, *comm_, t));
-      auto const& report =
-          local.step({scratch.bytes()}, std::span(weights), std::span(gradient_), {});
-      auto const all = scape::gather({}, *comm_, phases(report.milliseconds));
+      host_context const ctx{scratch.bytes()};
+      auto const start = clock::now();
+      local.check(ctx, std::span(weights), std::span(gradient_));
+      local.reduce(ctx, std::span(gradient_));
+      auto const first = milliseconds_since(start);
+      local.update(ctx, std::span(weights), std::span(gradient_));
+      auto const second = milliseconds_since(start) - first;
+      auto const all = scape::gather({}, *comm_, std::array{first, second});
       if (t < 2) continue;  // before the first mask
       for (std::size_t i = 0; i < times.size(); ++i) {
         for (auto const& rank : all) times[i].push_back(rank[i]);

@@ -113,8 +113,7 @@ std::string charts(std::vector<measurement> const& all) {
   return out;
 }
 
-constexpr std::array<char const*, 6> colours = {"#94a3b8", "#a16207", "#0b62c4",
-                                                "#0f7b4f", "#c2410c", "#9333a8"};
+constexpr std::array<char const*, 2> colours = {"#94a3b8", "#0b62c4"};
 
 }  // namespace
 

@@ -12,8 +12,8 @@
 
 namespace network {
 
-inline constexpr std::array<char const*, 6> phase_names = {
-    "check", "mask", "reduce-scatter", "rebuild", "all-gather", "select"};
+//! The parts of a step that its report gives: the wait for the last rank, and the transfer.
+inline constexpr std::array<char const*, 2> phase_names = {"late", "transfer"};
 
 //! Steps of one optimizer on one network.
 struct measurement {
@@ -25,7 +25,7 @@ struct measurement {
   double compute = 0;                 //!< milliseconds of a sleep for forward and backward
   double step = 0;                    //!< milliseconds, median over steps and ranks
   double predicted = 0;               //!< the same by the cost model
-  std::array<double, 6> phases = {};  //!< milliseconds, mean of steps and ranks
+  std::array<double, 2> phases = {};  //!< milliseconds, mean of steps and ranks
   double wire = 0;       //!< bytes a rank receives per step, as the optimizer reports them
   double counted = 0;    //!< the same as the host's interfaces count them
   double latency = 0;    //!< seconds, from the calibration

@@ -114,12 +114,12 @@ nb::dict report(optimizer& self, address stream) {
   result["skipped"] = r.skipped;
   result["skipped_steps"] = r.skipped_steps;
   result["gradient_norm"] = r.gradient_norm;
-  result["check_ms"] = r.milliseconds.check;
-  result["mask_ms"] = r.milliseconds.mask;
-  result["reduce_scatter_ms"] = r.milliseconds.reduce_scatter;
-  result["rebuild_ms"] = r.milliseconds.rebuild;
-  result["all_gather_ms"] = r.milliseconds.all_gather;
-  result["select_ms"] = r.milliseconds.select;
+  result["wait_ms"] = r.milliseconds.wait;
+  result["total_wait_ms"] = r.milliseconds.total_wait;
+  result["transfer_ms"] = r.milliseconds.transfer;
+  result["link_mbit_per_s"] = r.link_mbit_per_s;
+  result["late_rank"] = r.late_rank;
+  result["late_ms"] = r.milliseconds.late;
   return result;
 }
 
@@ -276,6 +276,8 @@ NB_MODULE(_core, m) {
       .def("set_max_norm", &optimizer::set_max_norm, "max_norm"_a)
       .def("set_shares", &optimizer::set_shares, "shares"_a, "spare"_a, "stream"_a)
       .def_prop_ro("spare_bytes", &optimizer::spare_bytes)
+      .def("arrive", &optimizer::arrive, "stream"_a)
+      .def("note_meeting", &optimizer::note_meeting, "stream"_a)
       .def("flush_next", &optimizer::flush_next, "stream"_a, without_gil)
       .def_prop_ro("awaits_pieces", &optimizer::awaits_pieces)
       .def_prop_ro("state_bytes", &optimizer::state_bytes)

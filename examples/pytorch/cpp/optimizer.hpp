@@ -79,6 +79,9 @@ class optimizer {
   //! See embedded_optimizer::set_shares(). It may run while a delayed step is in flight.
   virtual void set_shares(std::vector<double> const& shares, address spare, address stream) = 0;
   [[nodiscard]] virtual std::size_t spare_bytes() const = 0;
+  //! For these two, see embedded_optimizer.
+  virtual void arrive(address stream) = 0;
+  virtual void note_meeting(address stream) = 0;
   //! Between steps: see step_arguments::flush.
   virtual void flush_next(address stream) = 0;
 
@@ -236,6 +239,8 @@ class optimizer_of final : public optimizer {
     optimizer_.set_shares(context(stream), shares, reinterpret_cast<std::byte*>(spare));
   }
   [[nodiscard]] std::size_t spare_bytes() const override { return optimizer_.spare_bytes(); }
+  void arrive(address stream) override { optimizer_.arrive(context_beside(stream)); }
+  void note_meeting(address stream) override { optimizer_.note_meeting(context_beside(stream)); }
   void flush_next(address stream) override {
     select(stream);
     optimizer_.flush_next();

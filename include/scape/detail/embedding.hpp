@@ -54,7 +54,7 @@ class embedded_optimizer {
                      state_placement const& within, std::span<std::byte> storage,
                      std::span<std::byte> residual)
       : optimizer_(internals::make<type>(comm, layout(l), options, storage, residual, within)) {
-    state().bind({.audits = false});
+    state().bind({.audits = false, .adds_on_worker = true});
   }
 
   type* operator->() noexcept { return &optimizer_; }
@@ -73,6 +73,15 @@ class embedded_optimizer {
   [[nodiscard]] std::byte* residual() const noexcept { return state().arrays.residual.data; }
   //! The density of the last update, without synchronizing.
   [[nodiscard]] double density() const noexcept { return state().report.density; }
+
+  //! Starts the clock of a step or of deliver(). Call it before anything waits for other ranks. A
+  //! delayed step may still be running.
+  void arrive(context_type const& ctx) { state().arrive(state().who(), ctx); }
+  //! Counts the time since arrive() as a wait, because the caller has run collectives of its own.
+  void note_meeting(context_type const& ctx) {
+    auto& s = state();
+    state_type::runtime::run(s.who(), ctx, detail::note_meeting{&s.trainer_state()->clock});
+  }
 
   //! Makes the next step a flush, which sends every coordinate. This replaces step_arguments::flush
   //! for a caller that writes the other arguments directly to memory.

@@ -150,17 +150,16 @@ struct step_bytes {
   [[nodiscard]] std::int64_t total() const noexcept { return values + weights + mask + control; }
 };
 
-//! Wall time of the phases of a step; on a stream, of enqueuing them.
+//! What a step's communication cost, by the clock of the CPU or GPU that ran it.
 struct step_milliseconds {
-  double check = 0;  //!< for Inf and NaN
-  double mask = 0;   //!< waiting for this step's
-  double reduce_scatter = 0;
-  double rebuild = 0;     //!< norm, clipping and the rule
-  double all_gather = 0;  //!< of the weights
-  double select = 0;      //!< the next mask
-  [[nodiscard]] double total() const noexcept {
-    return check + mask + reduce_scatter + rebuild + all_gather + select;
-  }
+  //! How long training stood still for it. With the delay, that is the part that outlasted the next
+  //! forward and backward pass. Without, it lasts from the call until the weight update is there.
+  double wait = 0;
+  //! How long it took once the last rank had its gradient: round trips, bytes, and the passes that
+  //! pack the gradient and update the shard.
+  double transfer = 0;
+  double late = 0;  //!< How long after the first rank step_report::late_rank had its gradient.
+  double total_wait = 0;  //!< The sum of `wait` since the start, the last load or regroup.
 };
 
 struct step_report {
@@ -171,7 +170,12 @@ struct step_report {
   double gradient_norm = 0;        //!< of the mean gradient, as what was sent has it; with max_norm
   double clip_factor = 1;          //!< this and the three above: on a stream only from report(ctx)
   step_bytes bytes;
-  step_milliseconds milliseconds;
+  step_milliseconds milliseconds;  //!< This and the next two: on a stream only from report(ctx).
+  //! The rank, or in a hierarchy the node, that had its gradient last; -1 if none was later.
+  //! It is always -1 if the options have none of skip_nonfinite, max_norm, buckets and delay.
+  int late_rank = -1;
+  //! What this rank received during milliseconds.transfer, over that time. The link is no slower.
+  double link_mbit_per_s = 0;
   //! With options.statistics; on a stream only from report(ctx).
   double mask_overlap = 0;   //!< fraction of this step's mask that was in the previous one
   double residual_norm = 0;  //!< of this rank, after the step

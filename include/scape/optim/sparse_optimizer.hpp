@@ -150,6 +150,7 @@ class sparse_optimizer {
     auto const w = state_.tables.template weights<false>(op, ctx, weights);
     auto const g = state_.tables.gradient(op, ctx, gradient);
     on(op, ctx).begin(w, g);
+    state_.arrive(op, ctx);
     detail::add_now(state_, ctx, on(op, ctx).check(g, false));
   }
   template <class Gradient>
@@ -209,6 +210,7 @@ class sparse_optimizer {
   void reduce(context_type const& ctx) {
     auto const op = state_.who("sparse_optimizer::reduce");
     state_.expect_no_delay(op);
+    state_.arrive(op, ctx);
     on(op, ctx).exchange();
   }
   template <class Weights>

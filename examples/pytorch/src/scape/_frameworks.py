@@ -82,6 +82,11 @@ from ._watch import local_clipping as local_clipping
 from ._watch.gradient_watch import GradientWatch as GradientWatch
 from .optimizer import SparseOptimizer
 
+_LOGGED = (
+    *("wait_ms", "total_wait_ms", "transfer_ms", "link_mbit_per_s", "late_rank", "late_ms"),
+    *("bytes", "density"),
+)
+
 # The step
 
 
@@ -105,6 +110,14 @@ def steps_taken(optimizer: SparseOptimizer) -> int:
 def describe_settings(optimizer: SparseOptimizer) -> str:
     """Returns the settings in effect, as keyword arguments."""
     return describe(optimizer._training.options)
+
+
+def metrics(optimizer: SparseOptimizer) -> dict[str, float]:
+    """Returns what a framework logs of the last step. Waits for the device, but for no peer."""
+    if optimizer._replica.interrupted:
+        return {}
+    report = optimizer.report()
+    return {f"scape/{key}": float(report[key]) for key in _LOGGED}
 
 
 def is_lossless(optimizer: SparseOptimizer) -> bool:

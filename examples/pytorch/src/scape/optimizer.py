@@ -545,6 +545,9 @@ class SparseOptimizer(torch.optim.Optimizer):
     def _take_step(self) -> None:
         found_inf, self._training.found_inf = self._training.found_inf, None
         if self._training.leader is None:
+            expect_no_capture(self._training.device)
+            for optimizer in self, *self._followers:
+                optimizer._replica.arrive()
             scaled = found_inf is not None or hasattr(self, "found_inf")
             self._step_all(scaled, overflow=self._agreed_overflow() if found_inf is None else None)
             for optimizer in self._followers:
@@ -645,10 +648,16 @@ class SparseOptimizer(torch.optim.Optimizer):
     def report(self) -> dict[str, float]:
         """Of the last step, for any logger: its number from 0, the fraction of the parameters that was
         sent, the bytes that this rank received, whether it was skipped and how many were so far, the
-        norm of the mean gradient (0 if skipped or without max_grad_norm), and milliseconds by phase.
-        On GPUs it waits for the step, and the times are those of enqueuing it. With `delay` it
-        describes the last step that was delivered, and does not wait for the one in flight. Until
-        a step has been delivered, it waits for the norm of that one.
+        norm of the mean gradient (0 if skipped or without max_grad_norm), and the times below.
+        On GPUs it waits for the step. With `delay` it describes the last step that was delivered,
+        and does not wait for the one in flight. Until a step has been delivered, it waits for the
+        norm of that one.
+
+        "wait_ms" is how long training stood still for the step's communication, and
+        "total_wait_ms" the sum of those. "late_rank" is the rank of `process_group`, or the node,
+        that had its gradient last, "late_ms" after the first; it is -1 if none was later.
+        "transfer_ms" is how long the communication took from then on, and "link_mbit_per_s" what
+        this rank received in that time. See docs/waiting.md in the repository.
 
         After `micro_batches`, "micro_batches_0", "micro_batches_1" and so on are the ranks' counts.
         With `ranks_per_node`, "bytes" came from other nodes, and "node_bytes" and "node_ms" are of

@@ -11,6 +11,7 @@
 
 #include <scape/config.hpp>
 #include <scape/detail/arithmetic/drift.hpp>
+#include <scape/detail/arithmetic/step_clock.hpp>
 #include <scape/detail/base/seal.hpp>
 #include <scape/update_rule.hpp>
 #include <scape/wire.hpp>
@@ -81,6 +82,7 @@ struct step_state {
   bool broken = false;  //!< a collective has failed, and the host may not know: see alarm_of()
   gradient_verdict verdict = {};  //!< `coefficient` and `skipped`, for a damped whole gradient
   drift_state drift = {};
+  step_clock clock = {};
 
   [[nodiscard]] SCAPE_HOST_DEVICE std::int64_t calls() const { return steps + skipped_steps; }
   //! Writes what this rank tells the others. Call drift.take_fingerprint() first.
@@ -223,6 +225,10 @@ struct end_step {
     auto const row = s.skipped_in_a_row = s.skipped ? s.skipped_in_a_row + 1 : 0;
     if (row >= noticed_skips && (row & (row - 1)) == 0 && s.notice != nullptr) *s.notice = row;
   }
+};
+
+struct do_nothing {
+  SCAPE_HOST_DEVICE void operator()() const noexcept {}
 };
 
 //! Two of these functions in one launch.

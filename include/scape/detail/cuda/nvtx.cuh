@@ -13,10 +13,10 @@
 #include <nvtx3/nvToolsExt.h>
 
 template <>
-struct scape::detail::profiler_range<scape::cuda_context> {
-  explicit profiler_range(char const* name) noexcept { nvtxRangePushA(name); }
-  profiler_range(profiler_range const&) = delete;
-  profiler_range& operator=(profiler_range const&) = delete;
-  ~profiler_range() { nvtxRangePop(); }
+struct scape::detail::phase<scape::cuda_context> {
+  explicit phase(char const* name) noexcept { nvtxRangePushA(name); }
+  phase(phase const&) = delete;
+  phase& operator=(phase const&) = delete;
+  ~phase() { nvtxRangePop(); }
 };
 #endif

@@ -17,6 +17,9 @@ struct binding_choices {
   bool restarts_after_failure = false;
   //! Whether the binding chose the warm-up, which a loaded state then keeps only if it had one.
   bool has_default_warm_up = false;
+  //! Whether another thread or stream adds the gradients, so that its waits do not stop the
+  //! trainer.
+  bool adds_on_worker = false;
 };
 
 }  // namespace scape::detail

@@ -159,11 +159,12 @@ struct pace {
   std::vector<double> given_shares;
 };
 
-//! This rank's time, as it travels in the small all-gathers of the step that is being communicated.
+//! How the ranks' times travel in the small all-gathers of the step that is being communicated.
 struct travelling_time {
-  bool is_on = false;
-  double message = 0;  //!< See time_message.
-  //! Where the last all-gather has left the first node's time, or null, and the doubles per node.
+  bool is_divided = false;
+  double message = 0;      //!< In a divided step: see time_message.
+  bool has_begun = false;  //!< Whether the step's clock has.
+  //! Where the last all-gather has left the first node's times, or null, and the doubles per node.
   double const* gathered = nullptr;
   std::int64_t stride = 0;
 };

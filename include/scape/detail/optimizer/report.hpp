@@ -32,8 +32,16 @@ template <communicator C>
   return report;
 }
 
-//! Fills in the report's skip decision, clip factor, gradient norm and statistics. `state` is the
-//! step_state after the step, in host memory.
+//! Returns the bytes that the report's step has received within its timed transfer. Without the
+//! delay, the mask travels beside the next forward pass, and buckets beside the backward pass.
+template <communicator C>
+[[nodiscard]] std::int64_t timed_bytes(step_report const& report, optimizer_state<C> const& s) {
+  if (s.delay && report.step >= s.config.delay_start()) return report.bytes.total();
+  return report.bytes.weights + (s.intake ? 0 : report.bytes.values);
+}
+
+//! Fills in the report's skip decision, clip factor, gradient norm, times and statistics. `state`
+//! is the step_state after the step, in host memory.
 template <communicator C>
 void report_state(step_report& report, optimizer_state<C> const& s, step_state const& state) {
   auto const& options = s.config.options;
@@ -42,6 +50,11 @@ void report_state(step_report& report, optimizer_state<C> const& s, step_state c
   report.clip_factor = state.clip_factor;
   // With a delay, options.max_norm may already belong to a later step, so always report the norm.
   report.gradient_norm = options.max_norm > 0 || s.delay ? std::sqrt(state.squared_norm) : 0;
+  auto const& times = state.clock.shown;
+  report.milliseconds = {times.wait, times.transfer, times.late, times.total_wait};
+  report.late_rank = times.late_rank;
+  auto const megabits = 8e-6 * static_cast<double>(timed_bytes(report, s));
+  report.link_mbit_per_s = times.transfer > 0 ? 1e3 * megabits / report.milliseconds.transfer : 0;
   if (options.statistics) {
     s.history.measure(s.who("sparse_optimizer::report"), s.arrays.residual, s.layout.size(),
                       report);
@@ -49,13 +62,14 @@ void report_state(step_report& report, optimizer_state<C> const& s, step_state c
 }
 
 //! Makes the skip decision, norm and clip factor of the step being applied visible to the trainer.
-//! `calls` is the number of steps that the trainer has ended, including skipped ones.
-template <communicator C>
+//! `calls` is the number of steps that the trainer has ended, including skipped ones. With a
+//! delay, `also` runs in the same launch.
+template <communicator C, class Also = do_nothing>
 void report_outcome(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
-                    std::int64_t calls) {
+                    std::int64_t calls, Also const& also = {}) {
   using state_type = optimizer_state<C>;
-  if (s.delay)
-    state_type::runtime::run(op, ctx, show_outcome{s.arrays.state, s.trainer_state(), calls});
+  show_outcome const outcome{s.arrays.state, s.trainer_state(), calls};
+  if (s.delay) state_type::runtime::run(op, ctx, in_order(outcome, also));
   if constexpr (state_type::on_host) report_state(s.report, s, *s.arrays.state);
 }
 

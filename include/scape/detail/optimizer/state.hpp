@@ -18,6 +18,7 @@
 
 #include <scape/concepts.hpp>
 #include <scape/detail/arithmetic/norm.hpp>
+#include <scape/detail/base/phase.hpp>
 #include <scape/detail/base/scratch_lease.hpp>
 #include <scape/detail/base/shares.hpp>
 #include <scape/detail/base/warning.hpp>
@@ -214,6 +215,16 @@ struct optimizer_state : optimizer_shape {
     if (!is_divided()) return;
     time = {true, time_message::pack(pacing->clock.seconds(), pacing->total)};
     pacing->divider.count_step();
+  }
+  //! Notes that the trainer has stopped computing, and from now on waits for the optimizer.
+  SCAPE_NOINLINE void arrive(caller op, context_type const& ctx) {
+    runtime::expect_usable(op, ctx);
+    runtime::run(op, ctx, note_arrival{&trainer_state()->clock});
+  }
+  //! Returns the function object that starts the step's clock, or later one that does nothing.
+  [[nodiscard]] begin_times begin_times_once() noexcept {
+    bool const has_begun = std::exchange(time.has_begun, true);
+    return {&arrays.state->clock, has_begun ? nullptr : &trainer_state()->clock};
   }
   //! Whether next_micro_batch() has divided the step that the trainer is in, or begins next.
   [[nodiscard]] bool is_divided() const noexcept { return pacing && pacing->step == slots.calls(); }
@@ -431,7 +442,9 @@ struct optimizer_state : optimizer_shape {
   //! Makes the context wait for the delayed step in flight, and rethrows any exception of that
   //! step.
   SCAPE_NOINLINE void await_delayed(context_type const& ctx) {
-    if (in_flight()) order.guarded([&] { delay->background.join(who(), ctx); });
+    if (!in_flight()) return;
+    phase<context_type> const waiting("scape::wait");
+    order.guarded([&] { delay->background.join(who(), ctx); });
   }
   //! Makes the context wait for all work on the optimizer's background thread and side streams.
   SCAPE_NOINLINE void join(context_type const& ctx) {
@@ -446,6 +459,7 @@ struct optimizer_state : optimizer_shape {
   template <class Weights>
   [[nodiscard]] auto step_weights(caller op, context_type const& ctx, Weights& weights) {
     if (delay && runtime::is_capturing(op, ctx)) expect_ready(op, ctx);
+    if (order.is_at(step_phase::idle) || order.is_at(step_phase::accumulate)) arrive(op, ctx);
     within_step() ? await_delayed(ctx) : join(ctx);
     return tables.weights(op, ctx, weights);
   }

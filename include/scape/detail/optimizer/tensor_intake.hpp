@@ -176,7 +176,6 @@ class tensor_intake {
   std::size_t unsent;         //!< The number of buckets that are not yet sent.
   std::size_t unsummed = 0;   //!< The number of buckets whose messages are not yet summed.
   bucket_group group;         //!< The group of the bucket that was packed last.
-  step_milliseconds milliseconds;  //!< The time spent adding and sending this step's gradients.
   bool marked = false;  //!< Whether the last update recorded the buckets' weights_ready events.
   piece_progress pieces = piece_progress::none;
 

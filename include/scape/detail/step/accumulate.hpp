@@ -46,9 +46,8 @@ class gradient_adder {
   using context_type = typename C::context_type;
 
  public:
-  gradient_adder(caller op, context_type const& ctx, optimizer_state<C>& s,
-                 double& milliseconds) noexcept
-      : op_(op), ctx_(ctx), s_(&s), milliseconds_(&milliseconds) {}
+  gradient_adder(caller op, context_type const& ctx, optimizer_state<C>& s) noexcept
+      : op_(op), ctx_(ctx), s_(&s) {}
 
   //! Adds the gradient of one whole tensor: to the residual in a flat job, and to the node's
   //! gradient sums in a hierarchy. Ignores empty gradients and frozen tensors.
@@ -163,7 +162,7 @@ class gradient_adder {
   //! last gradient may follow.
   SCAPE_NOINLINE void enqueue() {
     if (addition_count_ == 0 && damped_.empty() && observed_.empty()) return;
-    phase<context_type> const adding("scape::add", *milliseconds_);
+    phase<context_type> const adding("scape::add");
     accumulation how{s_->trainer_state(), s_->noise_rank(), &s_->arrays.state->verdict, to_float_};
     if constexpr (Judges) how.verdicts = judge();
     std::span<addition<T> const> const all(additions_.data(), std::exchange(addition_count_, 0));
@@ -185,7 +184,6 @@ class gradient_adder {
   caller op_;
   context_type ctx_;
   optimizer_state<C>* s_;
-  double* milliseconds_;
   std::array<std::span<T const>, capacity> gradients_ = {};
   std::array<addition<T>, capacity> additions_ = {};
   row_jobs<context_type, T> damped_, observed_;
@@ -199,17 +197,13 @@ class gradient_adder {
 template <communicator C, class Gradient>
 SCAPE_NOINLINE void add_damped(caller op, typename C::context_type const& ctx,
                                optimizer_state<C>& s, Gradient const& gradient) {
-  double milliseconds = 0;
-  gradient_adder<C, pointee<Gradient>, false> adder(op, ctx, s, milliseconds);
+  gradient_adder<C, pointee<Gradient>, false> adder(op, ctx, s);
   for (auto const& span : s.layout.spans()) {
     if (span.policy == span_policy::frozen || span.length == 0) continue;
     auto const tensor = window_at(gradient, span.offset, span.length);
     if (is_contiguous(tensor)) adder.add_judged({address_of(tensor), at(span.length)}, span.offset);
   }
   adder.flush();
-  s.running.milliseconds.check += milliseconds;
-  // The caller is timing the mask phase, which must not count this time again.
-  s.running.milliseconds.mask -= milliseconds;
 }
 
 }  // namespace scape::detail

@@ -80,7 +80,7 @@ struct bucket_exchange {
   //! over the ranks: the squared norm of the mean gradient, and how many gradients were not finite.
   //! For `scalars` see gather_norm_and_skip().
   [[nodiscard]] add_terms finish_exchanges(bucket_scalars* scalars = nullptr) const {
-    return gather_norm_and_skip(op, ctx, s, s.intake->squares, scalars, [&] {
+    return gather_norm_and_skip(ctx, s, s.intake->squares, scalars, [&] {
       while (s.intake->unsummed > 0) s.in_pieces() ? measure_next_piece() : sum_next();
     });
   }

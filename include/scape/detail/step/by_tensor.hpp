@@ -48,7 +48,7 @@ template <communicator C, class Topology>
 class by_tensor {
   using context_type = typename C::context_type;
   using runtime = detail::runtime<context_type>;
-  using timed = phase<context_type>;
+  using named = phase<context_type>;
 
  public:
   //! Throws argument_error without options.buckets.
@@ -67,7 +67,7 @@ class by_tensor {
     ++in_.lists;
     for (auto const& g : gradients) expect_gradient(g.tensor, std::ssize(g.values));
     within_step([&] {
-      gradient_adder<C, T> adder(op_, ctx_, s_, in_.milliseconds.check);
+      gradient_adder<C, T> adder(op_, ctx_, s_);
       for (auto const& g : gradients) {
         adder.add_tensor(topology_, at(g.tensor), g.values);
         if (!last) continue;
@@ -136,8 +136,6 @@ class by_tensor {
     }
     if (Topology::takes_turns) in_.side_stream.join(op_, ctx_);
     adopt_bases(op_, ctx_, s_);
-    s_.running.milliseconds.check += in_.milliseconds.check;
-    s_.running.milliseconds.reduce_scatter += in_.milliseconds.reduce_scatter;
   }
 
  private:
@@ -180,7 +178,6 @@ class by_tensor {
     std::ranges::fill(in_.added, 0);
     in_.awaited = in_.added.size();
     in_.unreduced = topology_.batches();
-    in_.milliseconds = {};
     in_.residual.begin_step(op_, ctx_);
   }
 
@@ -221,9 +218,12 @@ class by_tensor {
   }
   SCAPE_NOINLINE void send_what_is_complete() const {
     while (can_send()) {
-      if (!s_.sends_late() && !in_.has_sent() && in_.unreduced == topology_.batches())
+      if (!s_.sends_late() && !in_.has_sent() && in_.unreduced == topology_.batches()) {
+        note_hold(-1);
         wait_for_mask();
-      timed const sending("scape::reduce_scatter", in_.milliseconds.reduce_scatter);
+        note_hold(1);
+      }
+      named const sending("scape::reduce_scatter");
       if constexpr (Topology::is_flat) {
         buckets(ctx_).send(--in_.unsent, /*beside=*/true);
       } else if (!reduces_ahead()) {
@@ -243,8 +243,7 @@ class by_tensor {
     }
     auto const& batch = topology_.batch(number);
     auto const add_mean = [&]<class T>(auto const& staged, T const* mean) {
-      double within_sending = 0;
-      gradient_adder<C, T> adder(op_, staged, s_, within_sending);
+      gradient_adder<C, T> adder(op_, staged, s_);
       for (auto first = batch.part_begin; auto const& piece : batch.pieces) {
         adder.add_to_residual({mean + piece.begin, at(piece.size())}, first, topology_.draw());
         first += piece.size();
@@ -260,11 +259,15 @@ class by_tensor {
       buckets(work).send(--in_.unsent, !Topology::takes_turns);
   }
 
+  void note_hold(int sign) const {
+    if (!s_.binding.adds_on_worker)
+      runtime::run(op_, ctx_, detail::note_hold{&s_.trainer_state()->clock, sign});
+  }
   void wait_for_mask() const {
     s_.begin_exchange();
     for (auto& b : s_.buckets) b.densities.plan(s_.call(), b.plan);
     in_.unsummed = s_.buckets.size();
-    timed const waiting("scape::mask", s_.running.milliseconds.mask);
+    named const waiting("scape::mask");
     // Compare the ranks' settings before sending, since they determine all message sizes.
     if (!s_.slots.started()) expect_same_first_step(op_, ctx_, s_, topology_, {}, 0);
     complete_mask(op_, ctx_, s_);

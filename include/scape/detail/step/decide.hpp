@@ -34,12 +34,13 @@ struct write_double {
 };
 
 //! Sums one or two doubles over the ranks. They are all-gathered and then added in rank order, so
-//! every rank gets the same result. In a divided step, each rank's time follows its doubles.
+//! every rank gets the same result. Each rank's rank_times follow its doubles, and in a divided
+//! step its time per micro-batch follows those.
 template <communicator C>
 struct partial_sums {
   optimizer_state<C>& s;
   int count = 1;
-  int sent = count + (s.time.is_on ? 1 : 0);
+  int sent = count + (s.time.is_divided ? 2 : 1);
   //! The number of doubles per rank in the all-gather. If messages have a checksum, this includes
   //! the checksum and padding to 16 bytes.
   std::int64_t stride = sealed_size<C>(sent * width) / width;
@@ -47,10 +48,18 @@ struct partial_sums {
 
   //! Where this rank writes its sums, in the context's memory.
   [[nodiscard]] double* own() const { return s.arrays.exchanged.data() + s.rank() * stride; }
-  [[nodiscard]] sealed_collective<C> gather(typename C::context_type const& ctx) const {
+  //! Starts the all-gather. If it is the step's first, write() runs in one launch with the writing
+  //! of the times. A second one has the same stride, and finds the times in place.
+  template <class Write = do_nothing>
+  [[nodiscard]] sealed_collective<C> gather(typename C::context_type const& ctx,
+                                            Write const& write = {}) const {
+    using runtime = typename optimizer_state<C>::runtime;
     s.running.bytes.control += sent * width * (s.ranks() - 1);
-    if (s.time.is_on) {
-      optimizer_state<C>::runtime::run(s.who(), ctx, write_double{own() + count, s.time.message});
+    if (s.time.gathered == nullptr) {
+      write_times const times{&s.arrays.state->clock, own() + count};
+      runtime::run(s.who(), ctx, in_order(write, in_order(s.begin_times_once(), times)));
+      if (s.time.is_divided)
+        runtime::run(s.who(), ctx, write_double{own() + count + 1, s.time.message});
       s.time.gathered = s.arrays.exchanged.data() + count;
       s.time.stride = stride;
     }
@@ -69,7 +78,7 @@ struct partial_sums {
 //! Without max_norm no norm is needed, so the host gathers the check concurrently with the
 //! all-to-all, which saves a one-way latency.
 template <communicator C, class Measure>
-[[nodiscard]] add_terms gather_norm_and_skip(caller op, typename C::context_type const& ctx,
+[[nodiscard]] add_terms gather_norm_and_skip(typename C::context_type const& ctx,
                                              optimizer_state<C>& s, std::span<double const> squares,
                                              bucket_scalars* scalars, Measure const& measure) {
   bool const clips = s.options().max_norm > 0;
@@ -78,11 +87,9 @@ template <communicator C, class Measure>
   partial_sums<C> const sums{s, 2};
   auto* const state = s.arrays.state;
   if (in_turn) measure();
-  optimizer_state<C>::runtime::run(
-      op, ctx,
-      write_norm_and_skip{squares.data(), clips ? static_cast<int>(squares.size()) : 0, state,
-                          scalars, sums.own()});
-  sums.gather(ctx).wait(ctx);
+  write_norm_and_skip const write{squares.data(), clips ? static_cast<int>(squares.size()) : 0,
+                                  state, scalars, sums.own()};
+  sums.gather(ctx, write).wait(ctx);
   if (!in_turn) measure();
   return sums.totals(&state->squared_norm, state);
 }
@@ -102,7 +109,8 @@ SCAPE_NOINLINE void decide(caller op, typename C::context_type const& ctx, optim
                            add_terms const& norm, bool may_skip) {
   decide_step const decision{s.arrays.state, may_skip, s.ranks(), s.options().max_norm,
                              !s.counts_last()};
-  optimizer_state<C>::runtime::run(op, ctx, in_order(norm, decision));
+  compare_times const times{&s.arrays.state->clock, s.time.gathered, s.ranks(), s.time.stride};
+  optimizer_state<C>::runtime::run(op, ctx, in_order(in_order(norm, decision), times));
   s.history.push(op, ctx, s.arrays.state, s.masks.ring().global(s.call()).data());
 }
 

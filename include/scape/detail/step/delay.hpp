@@ -31,9 +31,10 @@ SCAPE_COLD inline void warn_of_early_delay(caller who, step_config const& config
 template <communicator C>
 void end_delayed(caller op, typename C::context_type const& ctx, optimizer_state<C>& s) {
   {
-    phase<typename C::context_type> const waiting("scape::mask", s.running.milliseconds.mask);
+    phase<typename C::context_type> const waiting("scape::mask");
     s.complete_masks(ctx);
   }
+  optimizer_state<C>::runtime::run(op, ctx, end_times{&s.arrays.state->clock});
   if (s.counts_last()) optimizer_state<C>::runtime::run(op, ctx, end_step{s.arrays.state});
   s.running.bytes.mask += s.mask_bytes();
   s.delay->report = end_transfers(s);
@@ -46,7 +47,7 @@ template <communicator C, class Rule, class Topology, class Sender, class Update
 struct delayed_step {
   using context_type = typename C::context_type;
   using runtime = detail::runtime<context_type>;
-  using timed = phase<context_type>;
+  using named = phase<context_type>;
   static constexpr bool has_buckets = std::same_as<Sender, bucket_exchange<C>>;
 
   caller op;
@@ -66,9 +67,9 @@ struct delayed_step {
     runtime::enqueue_copy(op, ctx, delay.arguments.data(), s.arguments.stored().data(),
                           delay.arguments.size_bytes());
     auto* const scalars = has_buckets ? s.intake->scalars : nullptr;
-    runtime::run(
-        op, ctx,
-        hand_over_step{s.arrays.state, delay.trainer_state, scalars, delay.arguments.data()});
+    hand_over_step const copies{s.arrays.state, delay.trainer_state, scalars,
+                                delay.arguments.data()};
+    runtime::run(op, ctx, in_order(copies, s.begin_times_once()));
     if (has_buckets && !s.in_pieces()) {
       arena joint(s.intake->blocks, op);
       std::int64_t const block = s.joint_block();
@@ -99,7 +100,7 @@ struct delayed_step {
   //! gradients to the residual as soon as this work is done.
   void send() const {
     if constexpr (has_buckets) {
-      timed const sending("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
+      named const sending("scape::reduce_scatter");
       if (s.in_pieces()) return;
       if (!s.delay->has_copies) return sender.send_each();
       sender.send_together(s.delay->blocks, s.delay->inbox);
@@ -122,7 +123,7 @@ struct delayed_step {
     if (s.in_pieces()) return;
     expect_same_shares(s);  // An exception during the all-gather would hide the cause from peers.
     update.gather_only(s.delay->blocks, [&] {
-      timed const selecting("scape::select", s.running.milliseconds.select);
+      named const selecting("scape::select");
       send_next_mask(op, ctx, s, sender.template scores<Rule>());
     });
     end_delayed(op, ctx, s);

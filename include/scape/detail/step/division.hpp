@@ -136,13 +136,13 @@ struct copy_strided {
 template <communicator C, class Topology>
 void share_times(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
                  [[maybe_unused]] Topology& topology) {
-  if (!s.time.is_on) return;
+  if (!s.time.is_divided) return;
   // A step that neither clips nor checks its gradient has had no such all-gather.
   if (s.time.gathered == nullptr) partial_sums<C>{s}.gather(ctx).wait(ctx);
   auto& times = s.pacing->times;
   optimizer_state<C>::runtime::for_each_index(
       op, ctx, s.ranks(),
-      copy_strided{s.time.gathered, s.time.stride, times.row(s.where.part.index)});
+      copy_strided{s.time.gathered + 1, s.time.stride, times.row(s.where.part.index)});
   if constexpr (Topology::takes_turns)
     topology.node().gather_rows(op, ctx, times.rows(), s.arrays.state);
   times.post(op, ctx, s.call());

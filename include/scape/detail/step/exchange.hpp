@@ -52,13 +52,13 @@ template <communicator C>
 SCAPE_NOINLINE void finish_exchange(caller op, typename C::context_type const& ctx,
                                     optimizer_state<C>& s, bucket<C>& b, step_state const* scalars,
                                     double* square) {
-  using timed = phase<typename C::context_type>;
+  using named = phase<typename C::context_type>;
   auto& flight = b.flight;
   {
-    timed const waiting("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
+    named const waiting("scape::reduce_scatter");
     flight.received = b.exchange().finish_exchange(b.beside_messages(ctx));
   }
-  timed const summing("scape::sum", s.running.milliseconds.rebuild);
+  named const summing("scape::sum");
   measure_job const job{scalars, s.options().format, flight.received,
                         s.arrays.age.data() + b.owned_begin,
                         s.options().max_norm > 0 ? square : nullptr};

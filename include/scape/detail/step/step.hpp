@@ -50,10 +50,6 @@
 
 namespace scape::detail {
 
-struct do_nothing {
-  void operator()() const noexcept {}
-};
-
 template <communicator C, class Rule, class Topology>
 struct optimizer_step {
   using context_type = typename C::context_type;
@@ -180,6 +176,7 @@ struct optimizer_step {
         in.marked && !s.in_pieces() ? in.side_stream.after(op, ctx) : ctx, weights, groups);
     if (s.in_pieces()) {
       changes.in_pieces(topology, buckets(ctx));
+      changes.end_transfer();
       mark_weights();
     } else {
       auto const blocks = changes.joint_blocks();
@@ -254,8 +251,9 @@ struct optimizer_step {
       if (s.intake) buckets(ctx).keep_sums_if_skipped();
       s.report = s.delay->report;
       s.end_flight();
-      report_outcome(op, ctx, s, s.slots.calls());
-      phase<context_type> const applying("scape::deliver", s.report.milliseconds.all_gather);
+      report_outcome(op, ctx, s, s.slots.calls(),
+                     show_times{&s.arrays.state->clock, &s.trainer_state()->clock});
+      phase<context_type> const applying("scape::deliver");
       if (!s.in_pieces()) {
         apply_changes(op, ctx, s, topology, 0, s.buckets.size(), weights.data(), runs_of(weights),
                       s.slots.calls() - 1);
@@ -313,13 +311,13 @@ struct optimizer_step {
     if constexpr (Topology::is_flat) {
       return gradient;
     } else {
-      using timed = phase<context_type>;
+      using named = phase<context_type>;
       if constexpr (Topology::takes_turns) {
-        timed const waiting("scape::mask", s.running.milliseconds.mask);
+        named const waiting("scape::mask");
         s.wait_for_mask_transfers(ctx);
         topology.meet();
       }
-      timed const reducing("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
+      named const reducing("scape::reduce_scatter");
       return topology.mean_of(op, ctx, gradient);
     }
   }
@@ -342,6 +340,7 @@ struct optimizer_step {
     if (!s.slots.started()) {
       expect_same_first_step(op, ctx, s, topology, s.arguments.staged(),
                              hash_of_weights(op, ctx, s, weights));
+      s.time.gathered = nullptr;  // That comparison has overwritten the ranks' times.
     }
     watch_rule_decay<Rule>(op, ctx, s);
     migrations::subtract_loaded_weights(op, s, weights);
@@ -373,6 +372,7 @@ struct optimizer_step {
   template <class Rest, class Weights>
   step_report const& run_beside(Rest const& rest, Weights const& weights) const {
     auto const job = [rest](context_type const& work) {
+      phase<context_type> const running("scape::transfer");
       auto const step = rest.on(work);
       hints<C>::begin_tail(*step.s.comm, work);
       step.send();
@@ -396,7 +396,7 @@ struct optimizer_step {
   step_report const& select(context_type const& stream, F const& send_mask) const {
     bool const capturing = runtime::is_capturing(op, ctx);
     {
-      phase<context_type> const selecting("scape::select", s.report.milliseconds.select);
+      phase<context_type> const selecting("scape::select");
       auto const work = s.for_masks(stream);
       send_mask(work);
       if (capturing) {  // A CUDA graph capture must join every stream that it forks.

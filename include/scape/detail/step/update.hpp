@@ -22,7 +22,7 @@ namespace scape::detail {
 template <communicator C, class Rule, class Weights>
 struct weight_update {
   using context_type = typename C::context_type;
-  using timed = phase<context_type>;
+  using named = phase<context_type>;
 
   caller op;
   context_type ctx;
@@ -39,9 +39,10 @@ struct weight_update {
     auto const count = s.buckets.size();
     for (std::size_t b = 0; b <= count; ++b) {
       if (b < count) rebuild(s.buckets[b]);
-      timed const gathering("scape::all_gather", s.running.milliseconds.all_gather);
+      named const gathering("scape::all_gather");
       if (b > 0) {
         finish_gather(s.buckets[b - 1]);
+        if (b == count) end_transfer();
         if (!Topology::takes_turns) start_gather(b);
         apply_changes(op, ctx, s, topology, b - 1, b, weights, weight_runs, s.call());
         if (s.intake && s.intake->marked) s.intake->memory[b - 1].weights_ready.record(op, ctx);
@@ -56,11 +57,11 @@ struct weight_update {
   SCAPE_COLD void in_pieces(Topology& topology, Sender const& sender) const {
     for (std::size_t b = 0; b < s.buckets.size(); ++b) {
       {
-        timed const sending("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
+        named const sending("scape::reduce_scatter");
         sender.exchange_piece(b);
       }
       rebuild(s.buckets[b]);
-      timed const gathering("scape::all_gather", s.running.milliseconds.all_gather);
+      named const gathering("scape::all_gather");
       start_gather(b);
       finish_gather(s.buckets[b]);
       apply_changes(op, ctx, s, topology, b, b + 1, weights, weight_runs, s.call());
@@ -83,9 +84,10 @@ struct weight_update {
   template <class Topology>
   void together(Topology& topology, std::span<std::byte> blocks) const {
     rebuild_into(blocks);
-    timed const gathering("scape::all_gather", s.running.milliseconds.all_gather);
+    named const gathering("scape::all_gather");
     auto const work = s.buckets[0].beside_messages(ctx);
     gather_blocks(s, work, blocks).wait(work);
+    end_transfer();
     apply_changes(op, ctx, s, topology, 0, s.buckets.size(), weights, weight_runs, s.call());
   }
 
@@ -108,6 +110,13 @@ struct weight_update {
     }
   }
 
+  //! Stops the clock of a step without the delay.
+  SCAPE_NOINLINE void end_transfer() const {
+    auto* const clock = &s.arrays.state->clock;
+    auto const end = in_order(end_times{clock}, show_times{clock, &s.trainer_state()->clock});
+    optimizer_state<C>::runtime::run(op, ctx, in_order(s.begin_times_once(), end));
+  }
+
  private:
   void rebuild_into(std::span<std::byte> blocks) const {
     auto const block = std::ssize(blocks) / s.ranks();
@@ -125,7 +134,7 @@ struct weight_update {
   //! Runs the update rule on this rank's shard, and encodes the weight update into `message`.
   SCAPE_NOINLINE void rebuild(bucket<C>& b, std::byte* message) const {
     b.flight.own_changes = message;
-    timed const rebuilding("scape::rebuild", s.running.milliseconds.rebuild);
+    named const rebuilding("scape::rebuild");
     if (s.damping && &b == s.buckets.data()) {
       s.damping->set_arguments(op, ctx, groups, s.arguments.paused_groups,
                                &s.arrays.state->skipped);

@@ -6,6 +6,7 @@
 //! touches the residual, and adds and packs in one pass. There is one bucket.
 
 #include <scape/detail/base/phase.hpp>
+#include <scape/detail/base/stopwatch.hpp>
 #include <scape/detail/host/norm.hpp>
 #include <scape/detail/step/accumulate.hpp>
 #include <scape/detail/step/decide.hpp>
@@ -20,7 +21,7 @@ template <communicator C, class Rule, class Gradient>
 struct whole_gradient {
   using context_type = typename C::context_type;
   using runtime = detail::runtime<context_type>;
-  using timed = phase<context_type>;
+  using named = phase<context_type>;
 
   caller op;
   context_type ctx;
@@ -35,7 +36,7 @@ struct whole_gradient {
   //! all-to-all to start early. The caller then promises to use neither the communicator nor the
   //! scratch memory before exchange(), and not to change this rank's clip factor.
   [[nodiscard]] add_terms check(bool gathers, bool may_send) const {
-    timed const checking("scape::check", s.running.milliseconds.check);
+    named const checking("scape::check");
     auto* const state = s.arrays.state;
     if (!s.needs_own_norm()) return {};
     own_norm(op, ctx, s.layout, s.arrays.trained.data(), gradient, state,
@@ -52,9 +53,6 @@ struct whole_gradient {
     stopwatch waiting;
     flags.wait(work);
     s.flag_wait_ms += (waiting.lap() - s.flag_wait_ms) / 4;
-    // The mask and the early all-to-all have their own timers, so do not count their time twice.
-    auto& times = s.running.milliseconds;
-    if (early) times.check -= times.mask + times.reduce_scatter;
     return sums.totals(nullptr, state);
   }
 
@@ -65,7 +63,7 @@ struct whole_gradient {
     auto& b = s.buckets[0];
     auto* const state = s.arrays.state;
     if (b.sent) {
-      timed const packing("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
+      named const packing("scape::reduce_scatter");
       runtime::run(op, ctx, in_order(nonfinite, begin_step{state, s.ranks()}));
       b.exchange().pack_again(b.beside_messages(ctx),
                               add_while_packing(s, gradient, /*only_messages=*/false));
@@ -75,7 +73,7 @@ struct whole_gradient {
     }
     finish_exchange(op, ctx, s, b, state, sums.own());
     if (s.options().max_norm == 0) return {};
-    timed const summing("scape::sum", s.running.milliseconds.rebuild);
+    named const summing("scape::sum");
     sums.gather(b.beside_messages(ctx)).wait(b.beside_messages(ctx));
     return sums.totals(&state->squared_norm);
   }
@@ -89,7 +87,7 @@ struct whole_gradient {
   }
   [[nodiscard]] add_terms finish_exchanges() const {
     auto* const square = &s.arrays.state->squared_norm;
-    return gather_norm_and_skip(op, ctx, s, {square, 1}, nullptr, [&] {
+    return gather_norm_and_skip(ctx, s, {square, 1}, nullptr, [&] {
       finish_exchange(op, ctx, s, s.buckets[0], s.arrays.state, square);
     });
   }
@@ -132,7 +130,7 @@ struct whole_gradient {
   }
 
   void prepare(add_terms const& nonfinite, bool copies_mask = false) const {
-    timed const waiting("scape::mask", s.running.milliseconds.mask);
+    named const waiting("scape::mask");
     auto& b = s.buckets[0];
     auto* const state = s.arrays.state;
     runtime::run(op, ctx, in_order(nonfinite, begin_step{state, s.ranks()}));
@@ -160,7 +158,7 @@ struct whole_gradient {
             &s.comm_stream};
   }
   void start(bool only_messages, exchange_overlap<context_type> const& overlap) const {
-    timed const sending("scape::reduce_scatter", s.running.milliseconds.reduce_scatter);
+    named const sending("scape::reduce_scatter");
     auto& b = s.buckets[0];
     // add_damped() has already added the gradient to the residual. Only a rule with unbounded
     // staleness reads the gradient again, to count the staleness.

@@ -89,14 +89,12 @@ class NodePart:
         self._seconds = dict(comm.seconds)
         comm.seconds.clear()
 
-    def report(self, engine: dict[str, float], has_buckets: bool) -> dict[str, float]:
+    def report(self, engine: dict[str, float]) -> dict[str, float]:
         """Adds the node's density, bytes and time to `engine`, the engine's report."""
-        within_engine = 1e3 * self._seconds.get("reduce_scatter", 0) if has_buckets else 0
         return {
             **engine,
             # Round, because the ranks' fractions do not add up to exactly 1.
             "density": round(self._density.item(), 14),
-            "reduce_scatter_ms": max(engine["reduce_scatter_ms"] - within_engine, 0.0),
             "node_bytes": self._received,
             "node_ms": 1e3 * sum(self._seconds.values()),
         }

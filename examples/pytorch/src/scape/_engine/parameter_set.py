@@ -388,7 +388,7 @@ class ParameterSet:
 
     def report(self) -> dict[str, float]:
         report = {**self.engine.core.report(self.engine.stream()), "bytes": self._received}
-        return self.node.report(report, self.engine.buckets > 0) if self.node else report
+        return self.node.report(report) if self.node else report
 
     def memory(self) -> dict[str, int]:
         parts = self.engine.memory()

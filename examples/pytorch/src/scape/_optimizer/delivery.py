@@ -44,6 +44,8 @@ def deliver(training: Training, keeps_all: bool = False) -> None:
     pending = [each for each in (training, *training.followers) if each.replica.in_flight]
     for each in pending:
         expect_no_capture(training.device)
+        each.replica.arrive()
+    for each in pending:
         each.settle("deliver()")
         for parameter_set in each.replica.parameter_sets:
             parameter_set.table.expect_unchanged()

@@ -31,6 +31,7 @@ from .._model.options import Options
 from .._model.parallel import ModelParts
 from .._model.parameters import Parameter, in_forward_order
 from .._torch import internals
+from .._torch.profiling import named
 from .._watch.agreement import StepAgreement
 from .._watch.audit import Audit
 from .._watch.edits import Edits
@@ -309,7 +310,18 @@ class Replica:
     def join(self) -> None:
         """Waits for the background work of a delayed step, and re-raises its error, if any."""
         if self.delay is not None:
-            self.delay.worker.wait()
+            with named("wait"):
+                self.delay.worker.wait()
+
+    def arrive(self) -> None:
+        """Tells the engines' clocks that the script has stopped computing."""
+        for engine in () if self.interrupted else self._engines():
+            engine.core.arrive(engine.stream())
+
+    def note_meeting(self) -> None:
+        """Counts the time since arrive() as a wait, after collectives that no delay hides."""
+        for engine in self._engines():
+            engine.core.note_meeting(engine.stream())
 
     def wait_for_engines(self) -> None:
         """Waits for all background work, also in the middle of a step."""
@@ -528,8 +540,13 @@ class Replica:
         self._settle_for_statistics()
         reports = [parameter_set.report() for parameter_set in self.parameter_sets]
         report = dict(reports[0])
-        for key in [key for key in report if key.endswith(("_ms", "bytes"))]:
+        for key in report.keys() & {"bytes", "node_bytes", "node_ms"}:
             report[key] = sum(r[key] for r in reports)
+        # The engines' transfers begin together, and end one after the other.
+        for key in "wait_ms", "total_wait_ms", "transfer_ms":
+            report[key] = max(r[key] for r in reports)
+        received = sum(r["link_mbit_per_s"] * r["transfer_ms"] for r in reports)
+        report["link_mbit_per_s"] = received and received / report["transfer_ms"]
         report["bytes"] += self.delay.delivered_bytes if self.delay else self.replicas.received
         # Prefer Delay's record, which survives a change of max_grad_norm or of the engines.
         if self.delay is not None:

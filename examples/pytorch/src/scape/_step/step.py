@@ -22,6 +22,7 @@ from .._comm.communicator import explain_errors
 from .._comm.topology import Ranks
 from .._engine.parameter_set import Held
 from .._model.groups import Settings
+from .._torch.profiling import named
 from .._watch.agreement import StepAgreement
 from .health import Health
 from .replica import Replica
@@ -163,6 +164,8 @@ class _Step:
             has_gradient = any(used) or bool(replica.local.with_gradient())
             source = self._division.first_with_work(replica.replicas.size)
             replica.audit.before_step(gradients, has_gradient, source, self._health.is_watched)
+        if self.delay is not None and (replica.replicas.received or self._overflow is not None):
+            replica.note_meeting()
         replica.notice_edits()
         if may_wait:
             replica.edits.warn()
@@ -425,7 +428,8 @@ def _each(*methods: Callable[[_Step], None]) -> Phase:
 
     def phase(steps: Sequence[_Step]) -> None:
         for step, method in product(steps, methods):
-            method(step)
+            with named(method.__name__):
+                method(step)
 
     return phase
 
@@ -464,14 +468,15 @@ def _share_norm(steps: Sequence[_Step]) -> None:
 def _start_tail(steps: Sequence[_Step]) -> None:
     assert steps[0].delay is not None
     worker = steps[0].delay.worker
-    have_copies = [step.hand_over(worker) for step in steps]
+    with named("hand_over"):
+        have_copies = [step.hand_over(worker) for step in steps]
     worker.submit(partial(steps[0].delay.watch.run, partial(_run_tail, steps)))
     if not all(have_copies):
-        worker.wait()
+        steps[0].replica.join()
 
 
 def _run_tail(steps: Sequence[_Step]) -> None:
-    with explain_errors():
+    with named("transfer"), explain_errors():
         _run(TAIL, steps)
 
 

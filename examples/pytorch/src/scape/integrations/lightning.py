@@ -246,7 +246,17 @@ class ScapeStrategy(CheckpointingStrategy):
         # Apply the last delayed weight update before Lightning validates and saves.
         if _frameworks.in_flight(optimizer) and self._is_last_step():
             optimizer.deliver()
+        self._log(optimizer)
         return result
+
+    def _log(self, optimizer: SparseOptimizer) -> None:
+        """Gives the loggers the first optimizer's figures, in the steps in which Lightning logs."""
+        trainer = self.lightning_module.trainer
+        is_due = trainer._logger_connector.should_update_logs and self.is_global_zero
+        if is_due and trainer.loggers and optimizer is next(iter(self._clippings)):
+            metrics = _frameworks.metrics(optimizer)
+            for logger in trainer.loggers:
+                logger.log_metrics(metrics, trainer.fit_loop.epoch_loop._batches_that_stepped)
 
     def _is_last_step(self) -> bool:
         """Whether the current batch is the run's last. Lightning's `global_step` sums the steps of

@@ -96,6 +96,12 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             repoint(self.lr_scheduler, self.optimizer.optimizer)
         return super().create_scheduler(*args, **kwargs)
 
+    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        """Adds scape's figures to each log of the training loss."""
+        if "loss" in logs and isinstance(self.optimizer, PreparedOptimizer):
+            logs.update(_frameworks.metrics(self.optimizer.optimizer))
+        super().log(logs, *args, **kwargs)
+
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Applies the delayed weight update before the final save and evaluation. A run that stops
         early may be resumed, so its checkpoint keeps the update pending, and the model stays as it

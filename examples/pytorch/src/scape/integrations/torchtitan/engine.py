@@ -108,6 +108,9 @@ class Engine(TrainingEngine):  # type: ignore[misc]
         optimizers: Optimizers = self.optim.optimizers
         return optimizers.sparse
 
+    def metrics(self) -> dict[str, float]:
+        return _frameworks.metrics(self._sparse)
+
     def _initialize_optim(self) -> None:
         # A run that creates a seed checkpoint takes no step and has its model on the CPU.
         if self.config.create_seed_checkpoint:

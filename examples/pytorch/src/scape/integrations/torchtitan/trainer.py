@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, fields
 from functools import partial
 from typing import Any
@@ -49,6 +49,10 @@ class Trainer(torchtitan.trainer.Trainer):  # type: ignore[misc]
     engine: Engine
     _moves = 0  # the value of `Member.moves` when `_batches` was created
 
+    def __init__(self, config: Config) -> None:
+        super().__init__(config)
+        self.metrics_processor.log = partial(_log, self.metrics_processor.log, self.engine)
+
     def should_continue_training(self) -> bool:
         member = self.engine.member
         return bool(super().should_continue_training()) if member is None else member.goes_on()
@@ -76,6 +80,16 @@ class Trainer(torchtitan.trainer.Trainer):  # type: ignore[misc]
             if member is not None and not member.computes(i % self.gradient_accumulation_steps):
                 self.metrics_processor.ntokens_since_last_log -= tokens
             yield microbatch
+
+
+def _log(
+    log: Callable[..., None],
+    engine: Engine,
+    *figures: float,
+    extra_metrics: dict[str, Any] | None = None,
+) -> None:
+    """Adds scape's figures to those that torchtitan logs of a step."""
+    log(*figures, extra_metrics={**(extra_metrics or {}), **engine.metrics()})
 
 
 def _name(value: object) -> str:

@@ -50,7 +50,7 @@ struct ranks_config {
   double const* shares;        //!< [ranks], or null for equal shares
   int tensors, ranks, ramp_steps, lag, block_length, buckets, micro_batches, delay, delay_start;
   int kill_every, damping;
-  double density, ramp_power;
+  double density, least_density, ramp_power;
   float beta1, beta2, max_norm;
 };
 
@@ -96,7 +96,8 @@ scape::sparse_optimizer_options options_of(ranks_config const& config) {
           .ramp_power = config.ramp_power,
           .delay = config.delay,
           .delay_start = config.delay_start,
-          .damping = config.damping};
+          .damping = config.damping,
+          .least_density = config.least_density};
 }
 
 template <class F>

@@ -40,6 +40,7 @@ class Config(ctypes.Structure):
         ("kill_every", c_int),
         ("damping", c_int),
         ("density", c_double),
+        ("least_density", c_double),
         ("ramp_power", c_double),
         ("beta1", c_float),
         ("beta2", c_float),
@@ -56,6 +57,8 @@ class Scape(Method):
     """Raises the library's exceptions as RuntimeError."""
 
     def __init__(self, run: Run, workload: Workload, binary: Path) -> None:
+        if run.least_density not in (0, run.density):
+            raise RuntimeError("threads have no link to follow; set least_density to the density")
         self.replicas = workload.initial.to(getattr(torch, run.weights)).repeat(run.ranks, 1)
         # The replicas stay bitwise identical. Each micro-batch has a gradient of its own.
         super().__init__(self.replicas[:1], run.ranks * run.micro_batches)
@@ -87,6 +90,7 @@ class Scape(Method):
             kill_every=run.kill_every,
             damping=run.damping,
             density=run.density,
+            least_density=run.least_density,
             ramp_power=run.ramp_power,
             beta1=run.beta1,
             beta2=run.beta2,

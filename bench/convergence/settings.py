@@ -50,6 +50,7 @@ METHOD_SETTINGS = {
     "muon": ("muon_scale",),
     "scape": (
         "density",
+        "least_density",
         "wire",
         "lag",
         "block_length",
@@ -102,6 +103,7 @@ RANGES = {
     "ramp_power": (0.01, 100),
     **dict.fromkeys(("ranks", "steps", "batch", "interval", "matrix_rank"), (1, 1e8)),
     **dict.fromkeys(("skew", "flush", "warmup", "density", "ramp", "dense_start"), (0, 1)),
+    "least_density": (0, 1),
     **dict.fromkeys(("beta1", "beta2", "outer_momentum"), (0, 0.9999999)),
     **dict.fromkeys(("seed", "lr", "weight_decay", "clip", "lag", "outer_lr"), (0, 1e9)),
 }
@@ -147,6 +149,7 @@ class Run:
     clip: float = 1.0
     method: str = "scape"
     density: float = 0.1
+    least_density: float = 0.0
     wire: str = "float4"
     lag: int = 1
     ramp: float = 0.25

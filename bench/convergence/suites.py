@@ -18,6 +18,9 @@ WARM_UP = "ramp=0.75 ramp_power=0.5"  # for runs without damping
 RECOMMENDED = "damping=8 delay=1 ramp=0 ramp_length=64"
 # The settings for the slowest links take twice that rate.
 RECOMMENDED_SLOW_LINK = f"{RECOMMENDED} damping=16 wire=ternary block_length=16 density=0.055"
+# On a steady link, `adaptive` keeps one density. Only bench.time_to_loss has a link to follow.
+ADAPTIVE_FORMAT = f"{RECOMMENDED} ramp_length=16 wire=ternary block_length=16"
+ADAPTIVE = f"{ADAPTIVE_FORMAT} density=0.25 least_density=0.046875"
 DAMPED_TERNARY = "damping=8 delay=1 ramp=0 wire=ternary block_length=16"
 DENSE_DAMPED = "damping=8 ramp=0 density=1 wire=float32"
 SPARSE_GPT = f"workload=train_gpt density=0.01 {WARM_UP}"
@@ -198,6 +201,11 @@ SUITES = {
     "slow_links": against_dense(
         RECOMMENDED_SLOW_LINK, replace(MEDIUM, seeds="2"), LARGE, rate_factor=2
     ),
+    "adaptive": [
+        f"{workload} {ADAPTIVE_FORMAT} density={density} least_density={density}"
+        for workload in ("batch=64 steps=700 buckets=1 lr=6e-3", "workload=pythia_14m")
+        for density in (0.25, 0.046875)
+    ],
     "dense_damped": against_dense(DENSE_DAMPED, SMALL, MEDIUM),
     "dense_rates": [
         line

@@ -32,7 +32,12 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m bench.time_to_loss", description=__doc__)
     add, default = parser.add_argument, "[%(default)s]"
     add("runs", nargs="*", help=f"quoted settings of bench.convergence, on top of '{BEST_BATCH}'")
-    add("--links", nargs="+", default=list(suite.RUNS), help="RATE:ROUND_TRIP, or loopback")
+    add(
+        "--links",
+        nargs="+",
+        default=list(suite.RUNS),
+        help="RATE[,RATE...]:ROUND_TRIP, or loopback",
+    )
     add("--size", type=positive, default=suite.SIZE, help=f"million real parameters {default}")
     add("--compute-ms", type=positive, default=suite.COMPUTE_MS, help=f"of a real step {default}")
     add("--targets", nargs="+", type=float, default=suite.TARGETS, help="validation losses")

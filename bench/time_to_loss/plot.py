@@ -16,12 +16,14 @@ LOSS_RANGE = 1.0  # above the lowest loss; the first steps would flatten the res
 
 
 def draw_link(axes: Axes, link: str, records: dict[Trial, Record], highest: float) -> None:
-    """A line for each run: dashed if its times are extrapolated, dash-dotted if it is ternary."""
+    """A line for each run: dashed if its times are extrapolated. scape's variants have dots."""
     for trial in (each for each in records if each.link == link):
         is_sampled = trial.steps < trial.run.steps
         record = extrapolated(trial, records) if is_sampled else records[trial]
         label, style = METHODS[trial.run.method], "-"
-        if trial.run.wire == "ternary":
+        if trial.run.least_density:
+            label, style = f"{label}, adaptive", ":"
+        elif trial.run.wire == "ternary":
             label, style = f"{label}, ternary", "-."
         if is_sampled:
             label, style = f"{label}, extrapolated", "--"

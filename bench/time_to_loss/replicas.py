@@ -38,6 +38,10 @@ class Replica(ABC):
     def weights(self) -> Tensor:
         """A copy of the weights that the ranks have in common."""
 
+    def report(self) -> list[tuple[float, float]]:
+        """Returns the last update's seconds of waiting and its density, if the method tells."""
+        return []
+
 
 class TorchReplica(Replica):
     optimizer: Any
@@ -81,7 +85,15 @@ class DdpReplica(TorchReplica):
 class ScapeReplica(TorchReplica):
     def __init__(self, run: Run, workload: Workload) -> None:
         super().__init__(run, workload)
-        same_name = ("density", "ramp_steps", "ramp_power", "wire", "lag", "block_length")
+        same_name = (
+            "density",
+            "least_density",
+            "ramp_steps",
+            "ramp_power",
+            "wire",
+            "lag",
+            "block_length",
+        )
         options = {key: getattr(run, key) for key in same_name}
         if run.damping:
             options["damping"] = run.damping
@@ -100,6 +112,10 @@ class ScapeReplica(TorchReplica):
         if self.run.delay and step + 1 == self.run.steps:
             self.optimizer.deliver()
         return True
+
+    def report(self) -> list[tuple[float, float]]:
+        report = self.optimizer.report()
+        return [(report["wait_ms"] / 1e3, report["density"])]
 
 
 class LocalStepsReplica(Replica):

@@ -3,9 +3,17 @@
 
 from __future__ import annotations
 
-from ..convergence.suites import DILOCO, MULOCO, RECOMMENDED, RECOMMENDED_SLOW_LINK, SPARSELOCO
+from ..convergence.suites import (
+    ADAPTIVE,
+    DILOCO,
+    MULOCO,
+    RECOMMENDED,
+    RECOMMENDED_SLOW_LINK,
+    SPARSELOCO,
+)
 
 FAST, SLOW = "1gbit:20ms", "100mbit:100ms"
+CHANGING = "1gbit,100mbit,1gbit:20ms"
 SIZE = 60  # million parameters
 COMPUTE_MS = 472  # 6 FLOP per parameter and token, 2^17 tokens per rank, 100 TFLOP/s
 TARGETS = [4.0, 3.8, 3.7]
@@ -20,6 +28,7 @@ RUNS = {
     FAST: [
         DDP,
         f"{MULOCO} overlap=1 steps=1000 {SEED}",
+        f"{SCAPE} {ADAPTIVE} lr=6e-3 steps=660",
         AS_IN_README,
         f"{DILOCO} overlap=1 steps=2000 {SEED}",
         f"{SPARSELOCO} steps=1600 {SEED}",
@@ -28,10 +37,12 @@ RUNS = {
         DDP,
         f"{MULOCO} overlap=8 steps=1300 {SEED}",
         f"{SPARSELOCO} steps=1600 {SEED}",
+        f"{SCAPE} {ADAPTIVE} lr=6e-3 steps=900",
         f"{SCAPE} {RECOMMENDED_SLOW_LINK} lr=1.2e-2 steps=900",
         f"{DILOCO} overlap=8 steps=2400 {SEED}",
         AS_IN_README,
     ],
+    CHANGING: [f"{SCAPE} {ADAPTIVE} lr=6e-3 steps=800"],
 }
 # DDP would take over three hours on the slow link, so only this many steps are timed there.
 # Its run on the other link gives the losses.

@@ -7,9 +7,11 @@ from dataclasses import replace
 from statistics import median
 
 from ..convergence.table import aligned
+from .network import changes
 from .trial import METHODS, Record, Trial
 
 UNSTEADY_STEPS = 2  # DDP chooses its buckets in them
+ADAPTING_STEPS = 20  # after a change of the link
 
 
 def time_to(target: float, record: Record) -> float | None:
@@ -53,6 +55,20 @@ def cells(trial: Trial, records: dict[Trial, Record], targets: list[float]) -> t
     )
 
 
+def adaptation(trial: Trial, record: Record) -> str:
+    """Describes a run on a link that changes, from ADAPTING_STEPS after each change to the next."""
+    starts, text = [*changes(trial.link, trial.steps)], ""
+    for start, end in zip(starts, [*starts[1:], trial.steps - 1]):
+        if reports := record.reports[(first := start + ADAPTING_STEPS) : end]:
+            waits, densities = zip(*reports)
+            share = sum(waits) / (record.seconds[end] - record.seconds[first])
+            text += (
+                f"In steps {first} to {end}, scape waits for {100 * share:.1f} % of the time, at "
+                f"densities from {min(densities):.3f} to {max(densities):.3f}.\n"
+            )
+    return text
+
+
 def markdown(records: dict[Trial, Record], targets: list[float]) -> str:
     times = (f"s to {target:g}" for target in targets)
     header = ("method", *times, "s in all", "last loss", "kB/step", "held up", "settings")
@@ -60,4 +76,6 @@ def markdown(records: dict[Trial, Record], targets: list[float]) -> str:
     for link in dict.fromkeys(trial.link for trial in records):
         rows = (cells(trial, records, targets) for trial in records if trial.link == link)
         text += f"## {link}\n\n{aligned([header, *rows])}"
+        if "," in link:
+            text += "".join(adaptation(*each) for each in records.items() if each[0].link == link)
     return text + "-: not reached. *: the median step on this link, times the steps.\n"

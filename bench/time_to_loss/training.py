@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import tempfile
+import threading
 import time
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,7 @@ from ..convergence.native import Library
 from ..convergence.training import make_workload, tune_process
 from ..convergence.workload import Workload, distribute
 from ..step import launcher
-from .network import scaled_hosts, sent_bytes
+from .network import changes, scaled_hosts, sent_bytes, set_rate
 from .replicas import Replica, make_replica
 from .trial import Record, Trial
 
@@ -34,11 +35,14 @@ def fit(trial: Trial, workload: Workload, replica: Replica) -> Record:
     run, rank = trial.run, dist.get_rank()
     global_batches = workload.batches(run)
     due = every = max(run.steps // EVALUATIONS, LEAST_STEPS_BETWEEN)
-    copies = {}
+    copies, reports = {}, []
+    rates, scale = changes(trial.link, trial.steps), len(workload.initial) / trial.parameters
     seconds, held_up = [0.0], torch.zeros(trial.steps)
     dist.barrier()
     start, bytes_before = time.monotonic(), sent_bytes()
     for step in range(trial.steps):
+        if rank == 0 and step in rates:
+            threading.Thread(target=set_rate, args=(run.ranks, scale * rates[step])).start()
         end = start + seconds[-1] + trial.compute_seconds
         batches = distribute(next(global_batches), run.ranks, bool(run.skew))
         late = replica.compute(batches[rank], end, trial.compute_seconds)
@@ -46,6 +50,7 @@ def fit(trial: Trial, workload: Workload, replica: Replica) -> Record:
         is_new = replica.update(step)
         seconds.append(time.monotonic() - start)
         held_up[step] = late + seconds_without_a_core() - waited
+        reports += replica.report()
         if rank == 0 and ((is_new and step + 1 >= due) or step + 1 == run.steps):
             copies[step + 1] = replica.weights()
             due += every
@@ -55,7 +60,7 @@ def fit(trial: Trial, workload: Workload, replica: Replica) -> Record:
     wire_bytes = sent_bytes() - bytes_before
     dist.barrier()
     losses = [(steps, workload.validation_loss(weights)) for steps, weights in copies.items()]
-    return Record(seconds, held_up.tolist(), losses, wire_bytes)
+    return Record(seconds, held_up.tolist(), losses, wire_bytes, reports)
 
 
 def run_rank(

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from ..convergence.files import digest, replacing
@@ -49,6 +49,8 @@ class Record:
     held_up: list[float]  # per step, the longest that a rank waited for a core
     losses: list[tuple[int, float]]  # on validation data, after so many steps
     wire_bytes: int  # that rank 0's host sent, with all headers
+    # For scape, rank 0's seconds of waiting and the density, in each step.
+    reports: list[tuple[float, float]] = field(default_factory=list)
 
     @staticmethod
     def load(path: Path) -> Record:

@@ -94,6 +94,7 @@ nav:
   - Settings and help:
       - The recipe and damping: docs/recipe.md
       - Delay: docs/delay.md
+      - Following the link: docs/adaptive.md
       - Waits: docs/waiting.md
       - Transports: docs/transports.md
       - Unequal machines: docs/unequal.md

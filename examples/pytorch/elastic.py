@@ -52,7 +52,7 @@ def parse() -> argparse.Namespace:
     add("--steps", type=int, default=4000)
     add(
         "--recipe",
-        choices=["recommended", "slow_links", "none"],
+        choices=["recommended", "slow_links", "adaptive", "none"],
         help="default: none with --damping or --delay, else the checkpoint's, or recommended",
     )
     add("--damping", type=int, help="directions per matrix; 0 turns damping off")

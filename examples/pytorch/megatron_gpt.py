@@ -43,7 +43,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--lr", type=float, default=6e-3)
     add(
         "--recipe",
-        choices=["recommended", "slow_links", "none"],
+        choices=["recommended", "slow_links", "adaptive", "none"],
         help="give slow_links twice the --lr; default: none with --damping, --delay or "
         "--density 1, else the checkpoint's, or recommended",
     )

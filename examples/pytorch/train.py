@@ -27,7 +27,7 @@ import scape
 
 OPTIMIZERS = ["ddp-adamw", "ddp-adamw-bf16", "ddp-adamw-powersgd", "scape-adamw", "scape-adams"]
 WIRES = ["float4", "ternary", "float8", "bfloat16", "float32"]
-RECIPES = ["recommended", "slow_links", "none"]
+RECIPES = ["recommended", "slow_links", "adaptive", "none"]
 # These flags replace the default recipe, and override a recipe that --recipe names.
 SCHEDULE = "damping", "delay", "ramp_steps", "ramp_power"
 

@@ -73,7 +73,8 @@ class layered_optimizer {
                     std::span<scape_tensor const> tensors, scape_settings const& settings)
       : job_(std::move(job)),
         stacks_(check_tensors(op, job_.ctx, tensors, settings)),
-        dtype_(settings.dtype) {
+        dtype_(settings.dtype),
+        densities_(model.densities) {
     append_spans(model, tensors, stacks_);
     expect_valid_options(op, model);
     received_.resize(model.spans.size());
@@ -202,6 +203,7 @@ class layered_optimizer {
   backend job_;
   std::vector<stacked_tensor> stacks_;
   scape_format dtype_;
+  std::shared_ptr<std::vector<double> const> densities_;  // The optimizer points into them.
   // These two have one entry per span.
   std::vector<gradients> received_;
   std::vector<void*> weights_;
@@ -401,10 +403,11 @@ scape_status scape_get_report(scape_optimizer* optimizer, scape_report* report) 
     auto const size = size_of<scape_report>(op, report, "report");
     auto const last = self.optimizer().report();
     auto const& ms = last.milliseconds;
-    write_struct(op, report, size, "report",
-                 scape_report{size, last.step, last.skipped_steps, last.bytes.total(),
-                              last.gradient_norm, ms.wait, ms.transfer, last.link_mbit_per_s,
-                              ms.late, last.late_rank, ms.total_wait});
+    write_struct(
+        op, report, size, "report",
+        scape_report{size, last.step, last.skipped_steps, last.bytes.total(), last.gradient_norm,
+                     ms.wait, ms.transfer, last.link_mbit_per_s, ms.late, last.late_rank,
+                     ms.total_wait, last.density, last.next_density});
   });
 }
 

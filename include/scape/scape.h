@@ -64,7 +64,8 @@ typedef enum {
 //! Names a set of settings for scape_use_recipe(). A later release may recommend other values.
 typedef enum {
   SCAPE_RECIPE_RECOMMENDED = 1,  //!< Damping, the delay and a short warm-up, at AdamW's rate.
-  SCAPE_RECIPE_SLOW_LINKS        //!< The same with a fifth of the bytes, at twice AdamW's rate.
+  SCAPE_RECIPE_SLOW_LINKS,       //!< The same with a fifth of the bytes, at twice AdamW's rate.
+  SCAPE_RECIPE_ADAPTIVE          //!< The density follows the link, at AdamW's rate.
 } scape_recipe;
 
 //! One rank's optimizer.
@@ -157,6 +158,14 @@ typedef struct {
   //! Lets ranks give scape_save() and scape_load() folders on different disks. Each of those gets a
   //! complete checkpoint, from which its ranks can restart alone.
   bool checkpoint_per_site;
+
+  //! Above 0, each step sends as much as the compute can hide: at least this, and at most
+  //! `density`. Results then depend on timing.
+  double least_density;
+  //! With least_density, or NULL: step t takes entry t in place of a measured density. The entries
+  //! that scape_report::next_density has given repeat a run bitwise. They are copied.
+  double const* densities;
+  int64_t density_count;  //!< The number of those entries.
 } scape_settings;
 
 //! A value of scape_settings::ramp_steps: with damping, the recipe's warm-up. A run that is loaded
@@ -175,7 +184,8 @@ typedef struct {
    /*ranks_per_node=*/1, /*threads=*/1,                                                          \
    /*timeout_seconds=*/60.0, /*startup_timeout_seconds=*/0.0, /*allow_reshape=*/false,           \
    /*bfloat16_node_sums=*/false, {0}, /*overlap_node_sums=*/false,                              \
-   /*restarts_after_failure=*/false, /*checkpoint_per_site=*/false}
+   /*restarts_after_failure=*/false, /*checkpoint_per_site=*/false,                              \
+   /*least_density=*/0.0, /*densities=*/NULL, /*density_count=*/0}
 // clang-format on
 
 //! A value of scape_settings::ranks_per_node.
@@ -198,11 +208,13 @@ typedef struct {
   double late_ms;        //!< How long after the first rank `late_rank` had its gradient.
   int64_t late_rank;     //!< The rank or node that had its gradient last; -1 if none was later.
   double total_wait_ms;  //!< The sum of `wait_ms` since the start, the last load or regroup.
+  double density;        //!< The fraction of all parameters that the step sent.
+  double next_density;   //!< With least_density: the density of the step that you take next.
 } scape_report;
 
 // clang-format off
 //! Initializes a scape_report.
-#define SCAPE_REPORT_INITIALIZER {sizeof(scape_report), 0, 0, 0, 0.0, 0.0, 0.0, 0.0, 0.0, -1, 0.0}
+#define SCAPE_REPORT_INITIALIZER {sizeof(scape_report), 0, 0, 0, 0.0, 0.0, 0.0, 0.0, 0.0, -1, 0.0, 0.0, 0.0}
 // clang-format on
 
 //! Moves host memory between ranks, for SCAPE_C_STAGED and SCAPE_C_HOST. Get one from

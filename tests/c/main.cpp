@@ -25,7 +25,8 @@ scape_settings with_recipe(scape_recipe recipe) {
   auto settings = defaults;
   settings.weight_decay = 0.5F;
   expect_true(scape_use_recipe(&settings, recipe) == SCAPE_OK, "a recipe");
-  expect_true(settings.ramp_steps == 64 && settings.delay == 1, "the warm-up and the delay");
+  expect_true(settings.ramp_steps == (settings.least_density > 0 ? 16 : 64) && settings.delay == 1,
+              "the warm-up and the delay");
   expect_true(settings.weight_decay == 0.5F, "other settings as they were");
   settings.weight_decay = defaults.weight_decay;
   return settings;
@@ -48,6 +49,13 @@ void run_tests(c_rank const* self, std::string const& root) {
   test_bits_of_cpp(self, settings, begin("hierarchy").c_str());
   settings.overlap_node_sums = settings.restarts_after_failure = true;
   test_bits_of_cpp(self, settings, begin("hierarchy with overlap").c_str());
+
+  settings = with_recipe(SCAPE_RECIPE_ADAPTIVE);
+  std::array const densities = {0.125, 0.25, 0.046875, 0.0625, 0.25, 0.25};
+  settings.ramp_steps = 2;
+  settings.densities = densities.data();
+  settings.density_count = std::ssize(densities);
+  test_bits_of_cpp(self, settings, begin("given densities").c_str());
 
   settings = with_recipe(SCAPE_RECIPE_SLOW_LINKS);
   expect_true(settings.density == 0.055 && settings.format == SCAPE_TERNARY &&

@@ -44,7 +44,9 @@ sparse_optimizer_options options_of(scape_settings const& s) {
           .ramp_power = s.ramp_power,
           .delay = s.delay,
           .damping = s.damping,
-          .bfloat16_node_sums = s.bfloat16_node_sums};
+          .bfloat16_node_sums = s.bfloat16_node_sums,
+          .least_density = s.least_density,
+          .densities = {s.densities, static_cast<std::size_t>(s.density_count)}};
 }
 
 template <class Real, class Ranks>

@@ -162,7 +162,8 @@ static scape_report train(c_rank const* self, scape_settings const* settings, ch
     add_layers(optimizer, self, settings->dtype, step != step_without_head);
     if (step % 2 == 0) check(scape_wait(optimizer));  // It must change no result.
     check(scape_finish_step(optimizer, 0.01F));
-    report_of(optimizer);
+    double const next = settings->densities != NULL ? settings->densities[step + 1] : 0;
+    expect_true(report_of(optimizer).next_density == next, "the next step's density");
     if (step + 1 == saved_steps) check(scape_save(optimizer, folder));
   }
   check(scape_deliver(optimizer));

@@ -124,7 +124,9 @@ void test_initializers(void) {
   expect_true(t.size == sizeof(t) && t.weights == &s && t.layers == 2 && t.columns == 3 &&
                   t.lr_scale == 1 && t.decay_scale == 0 && t.master_weights == NULL,
               "the defaults of a bias");
-  expect_status(scape_init_settings(&s, sizeof(s) - 8), SCAPE_BAD_ARGUMENT, "`size` of settings");
+  // The first release's settings ended before least_density.
+  expect_status(scape_init_settings(&s, offsetof(scape_settings, least_density) - 8),
+                SCAPE_BAD_ARGUMENT, "`size` of settings");
   expect_status(scape_init_settings(NULL, sizeof(s)), SCAPE_BAD_ARGUMENT, "settings is NULL");
   expect_status(scape_init_tensor(&t, sizeof(t) + 8, "", &s, 1, 1, 1), SCAPE_BAD_ARGUMENT,
                 "`size` of tensor");

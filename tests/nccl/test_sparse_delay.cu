@@ -12,6 +12,7 @@
 
 #include <scape/scape.cuh>
 
+#include "cases/adaptive.hpp"
 #include "cases/delay.hpp"
 #include "cases/step_times.hpp"
 #include "support/raises.hpp"
@@ -51,6 +52,14 @@ TEST_CASE("neither the host nor the trainer's stream waits for a delayed step") 
 
 TEST_CASE("the devices' clocks name the rank that slept") {
   nccl_backend::ranks(2, [](auto& comm) { step_times::check_sleeping_rank<nccl_backend>(comm); });
+}
+
+TEST_CASE("a density that follows the link survives a skipped step, a restart and a regroup") {
+  regroups::witness all;
+  nccl_backend::ranks(2, [&](auto& comm) {
+    adaptive::check_replay<nccl_backend>(comm, buckets::model_layout(2), adaptive::options_with(0));
+    adaptive::check_real_times<nccl_backend>(comm, /*buckets=*/2, all);
+  });
 }
 
 TEST_CASE("a delayed step works on an offloaded residual") {

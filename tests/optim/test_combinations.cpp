@@ -77,6 +77,7 @@ sparse_optimizer_options options_with(features const& f) {
   if (f.contains("delay")) o.delay = 1;
   if (f.contains("delay_start")) o.delay_start = 2;
   if (f.contains("damping")) o.damping = 2;
+  if (f.contains("least_density")) o.least_density = 0.05;
   o.overlap_forward = f.contains("overlap_forward");
   o.statistics = f.contains("statistics");
   o.check_agreement = f.contains("check_agreement");
@@ -170,6 +171,10 @@ TEST_CASE("every row of the table of combinations is refused") {
       {"delay with CUDA graphs", {"cannot be captured", "tests/nccl/test_sparse_delay.cu"}},
       {"damping with CUDA graphs", {"cannot be captured", "tests/nccl/test_sparse_damping.cu"}},
       {"delay_start without delay", {"delay_start needs delay"}},
+      {"least_density without damping", {"least_density needs damping"}},
+      {"least_density with lag=0", {"least_density needs damping and a lag of 1"}},
+      {"least_density with lag>1", {"least_density needs damping and a lag of 1"}},
+      {"least_density with density=0", {"expected 0 to density"}},
       {"use_group_scalars with lr_scale", {"lr_scale"}},
       {"use_group_scalars with decay_scale", {"decay_scale"}},
       {"density=0 with a sparsity warm-up", {"cannot end at density 0"}},
@@ -234,6 +239,7 @@ TEST_CASE("every pair that the table of combinations does not list trains") {
                                        "hierarchical_optimizer",
                                        "a rule without bounded staleness",
                                        "damping",
+                                       "least_density",
                                        "all others"})) {
     std::string names;
     for (auto const& name : f) names += name + "; ";

@@ -25,6 +25,7 @@ using detail::step_clock;
 //! The clocks of two ranks, which differ by an hour. Moments are in milliseconds.
 struct two_clocks {
   std::array<step_clock, 2> clocks;
+  detail::link_times agreed;
 
   static std::int64_t moment(std::size_t rank, std::int64_t milliseconds) {
     return (1 + milliseconds + (rank == 0 ? 0 : 3'600'000)) * 1'000'000;
@@ -38,6 +39,7 @@ struct two_clocks {
       clocks[r].begin(clocks[r].arrived);
       messages[r] = std::bit_cast<double>(clocks[r].own);
     }
+    agreed = detail::link_times::of(messages.data(), 2, 1);
     for (std::size_t r = 0; r < 2; ++r) {
       clocks[r].compare(messages.data(), 2, 1);
       clocks[r].ended = moment(r, end);
@@ -75,10 +77,8 @@ TEST_CASE("without the delay, a step waits for the last rank and for the transfe
   job.undelayed({1440, 1440}, 76'440);  // The link is cut.
   CHECK(job.shown(0) == figures{75'000, 75'000, -1, 0});
   CHECK(job.clocks[0].shown.total_wait == 64 + 864 + 75'000);
-  for (auto const& each : job.clocks) {
-    CHECK(each.agreed.transfer == 64);
-    CHECK(each.agreed.compute == 256);
-  }
+  CHECK(job.agreed.transfer == 64);
+  CHECK(job.agreed.compute == 256);
 }
 
 TEST_CASE("with the delay, a step waits for what outlasts the next one's compute") {
@@ -93,11 +93,26 @@ TEST_CASE("with the delay, a step waits for what outlasts the next one's compute
   CHECK(job.shown(1) == figures{0, 64, 1, 800});
   job.delayed({1696, 1888}, 2832);
   job.delayed({2488, 2488}, 3432);
-  for (std::size_t r = 0; r < 2; ++r) {
-    CHECK(job.shown(r) == figures{344, 600, -1, 0});
-    CHECK(job.clocks[r].agreed.transfer == 600);
-    CHECK(job.clocks[r].agreed.compute == 256);
-  }
+  for (std::size_t r = 0; r < 2; ++r) CHECK(job.shown(r) == figures{344, 600, -1, 0});
+  CHECK(job.agreed.transfer == 600);
+  CHECK(job.agreed.compute == 256);
+}
+
+TEST_CASE(
+    "a job is bound by its link after a minute of waits, but not for a stall or a slow rank") {
+  auto const first_bound = [](std::int64_t lateness, std::int64_t transfer, std::int64_t stall) {
+    two_clocks job;
+    for (std::int64_t t = 0, now = 0; t < 200; ++t) {
+      auto const end = now + 256 + lateness + (t == 50 ? stall : transfer);
+      job.undelayed({now + 256, now + 256 + lateness}, end);
+      now = end;
+      if (job.clocks[0].shown.is_link_bound) return t;
+    }
+    return std::int64_t{-1};
+  };
+  CHECK(first_bound(0, 1280, 1280) == 59);
+  CHECK(first_bound(0, 64, 300'000) == -1);
+  CHECK(first_bound(5000, 64, 64) == -1);
 }
 
 TEST_CASE("a wait in the backward pass or in a binding's own collective counts too") {

@@ -43,7 +43,7 @@ TEST_CASE("a recipe's layout is balanced for its density, and an unknown recipe 
     CHECK(detail::config_of<adamw>("test", layout(0, 1), options).short_warm_up() == 64);
   }
   // NOLINTNEXTLINE(*EnumCastOutOfRange)
-  CHECK(rejects([] { (void)settings_of(static_cast<recipe_name>(2)); }, {"not a recipe"}));
+  CHECK(rejects([] { (void)settings_of(static_cast<recipe_name>(3)); }, {"not a recipe"}));
 }
 
 TEST_CASE("the fade is a power of the fraction that damping keeps") {

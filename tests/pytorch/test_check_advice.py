@@ -17,7 +17,16 @@ from scape._check import (
     transfers,
 )
 from scape._check.memory import RESIDUALS, Budget, Need, warm_up_bytes
-from scape._check.prediction import RECIPE, SLOW_LINKS, Cost, Curve, Format, Passes, Transport
+from scape._check.prediction import (
+    ADAPTIVE,
+    RECIPE,
+    SLOW_LINKS,
+    Cost,
+    Curve,
+    Format,
+    Passes,
+    Transport,
+)
 from scape._comm.host import addresses, tcp
 
 
@@ -95,7 +104,7 @@ def test_the_timeout_covers_the_longest_wait_three_times():
     assert [prediction.timeout_minutes(dense, broadcast) for broadcast in (1, 600)] == [6, 31]
 
 
-def verdict(gigabits, trip, free=(99, 99), ranks_per_node=1):
+def verdict(gigabits, trip, free=(99, 99), ranks_per_node=1, adapts=False):
     """For a billion parameters on two nodes."""
     passes, curve = Passes(2, 1), link(gigabits * 1e9 / 8, trip)
     costs = {RECIPE: Cost(2.5e7, 2.5e7, 0, 0.01, 0), SLOW_LINKS: Cost(8e6, 2e6, 0, 0.01, 0)}
@@ -103,7 +112,7 @@ def verdict(gigabits, trip, free=(99, 99), ranks_per_node=1):
     ddp = prediction.dense_step(passes, 10**9, curve, 0.01)
     needs = dict(zip(RESIDUALS, [Need(3, 5), Need(2, 5), Need(2, 3), Need(2, 1, 2)]))
     budget = Budget(*free, needs, Need(4, 4))
-    return [*advice.verdict(passes, costs, times, ddp, ranks_per_node, budget)]
+    return [*advice.verdict(passes, costs, times, ddp, ranks_per_node, budget, adapts=adapts)]
 
 
 VERDICTS = {
@@ -118,6 +127,12 @@ VERDICTS = {
 @pytest.mark.parametrize("network", VERDICTS)
 def test_the_verdict_follows_the_link(network):
     assert verdict(*network)[0].startswith(VERDICTS[network])
+
+
+def test_a_slow_link_gets_the_adaptive_recipe_at_the_same_rate():
+    first, call, *_ = verdict(0.1, 0.05, adapts=True)
+    assert first.startswith("The adaptive recipe hides")
+    assert 'lr=lr, betas=betas, recipe="adaptive"' in call
 
 
 def test_the_verdict_names_the_ranks_of_a_node():
@@ -148,7 +163,7 @@ def test_a_large_model_needs_little_more_memory_in_the_warm_up():
 
 
 def construct():
-    for choice, residual in (RECIPE, RESIDUALS[0]), (SLOW_LINKS, RESIDUALS[3]):
+    for choice, residual in zip((RECIPE, ADAPTIVE, SLOW_LINKS), (*RESIDUALS[:2], RESIDUALS[3])):
         names = {"scape": scape, "model": torch.nn.Linear(64, 64), "lr": 1e-3, "betas": (0.9, 0.99)}
         call = advice._call(choice, 2, residual)
         assert "recipe=" in call and "damping" not in call and "transport" not in call

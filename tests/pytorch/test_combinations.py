@@ -20,6 +20,10 @@ pytestmark = pytest.mark.gloo_only("the refusals do not depend on the device")
 TABLE = refusals("PyTorch")
 MESSAGES = {
     "delay_start without delay": "delay_start needs delay",
+    "least_density without damping": "least_density needs .* damping",
+    "least_density with lag=0": "least_density needs .* a lag of 1",
+    "least_density with lag>1": "least_density needs .* a lag of 1",
+    "also_steps with unequal least_density": "least_density must be the same",
     "buckets with lag=0": "buckets needs the mask",
     "overlap_backward with lag=0": "overlap_backward needs the mask",
     "a bfloat16 residual with lag=0": "'bfloat16' needs the mask",
@@ -59,6 +63,7 @@ ARGUMENTS = {
     "damping": {"damping": 2, "ramp_steps": None},
     "delay": {"delay": 1},
     "delay_start": {"delay_start": 2},
+    "least_density": {"least_density": 0.05, "densities": [0.05, 0.1]},
     "ranks_per_node": {"ranks_per_node": 2},
     "recipe": {"recipe": "recommended"},
     "all others": {
@@ -112,6 +117,8 @@ class Job:
             options["ramp_steps"] = 1
         if "unequal delay_start" in features:
             options["delay"] = 1
+        if "unequal least_density" in features:
+            options.update(ARGUMENTS["damping"])
         if "also_steps" in features:
             options["also_steps"] = self._make_follower(options, alone)
         if "rank-local parameters" in features:

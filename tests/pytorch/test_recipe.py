@@ -49,7 +49,7 @@ def values():
         with announcements() as said:
             assert settings(ours(mlp(), options)) == {**DEFAULT, **options, **changes}
         assert not said
-    with pytest.raises(ValueError, match="'fast', expected 'recommended', 'slow_links' or None"):
+    with pytest.raises(ValueError, match="'fast', expected 'recommended', .*'adaptive' or None"):
         ours(mlp(), {"recipe": "fast"})
     with pytest.raises(ValueError, match="recipe is True"):
         ours(mlp(), {"recipe": True})

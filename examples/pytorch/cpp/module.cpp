@@ -10,6 +10,7 @@
 #include <nanobind/stl/vector.h>
 
 #include "channels.hpp"
+#include "density_control.hpp"
 #include "division.hpp"
 #include "optimizer.hpp"
 #include "rates.hpp"
@@ -111,6 +112,7 @@ nb::dict report(optimizer& self, address stream) {
   nb::dict result;
   result["step"] = r.step;
   result["density"] = r.density;
+  if (r.next_density > 0) result["next_density"] = r.next_density;
   result["skipped"] = r.skipped;
   result["skipped_steps"] = r.skipped_steps;
   result["gradient_norm"] = r.gradient_norm;
@@ -162,10 +164,12 @@ void bind_regrouping(nb::module_& m) {
 nb::dict recipes() {
   nb::dict all;
   for (auto const& [name, which] : {std::pair("recommended", scape::recipe_name::recommended),
-                                    std::pair("slow_links", scape::recipe_name::slow_links)}) {
+                                    std::pair("slow_links", scape::recipe_name::slow_links),
+                                    std::pair("adaptive", scape::recipe_name::adaptive)}) {
     auto const [options, shards] = scape::settings_of(which);
     nb::dict values;
     values["density"] = options.density;
+    values["least_density"] = options.least_density;
     values["wire"] = std::string(scape::wire_name(options.format));
     values["block_length"] = shards.block_length;
     values["ramp_steps"] = options.ramp_steps;
@@ -278,6 +282,9 @@ NB_MODULE(_core, m) {
       .def_prop_ro("spare_bytes", &optimizer::spare_bytes)
       .def("arrive", &optimizer::arrive, "stream"_a)
       .def("note_meeting", &optimizer::note_meeting, "stream"_a)
+      .def("link_times", &optimizer::link_times, "stream"_a)
+      .def("choose_density", &optimizer::choose_density, "call"_a, "density"_a)
+      .def("is_link_bound", &optimizer::is_link_bound, "stream"_a, without_gil)
       .def("flush_next", &optimizer::flush_next, "stream"_a, without_gil)
       .def_prop_ro("awaits_pieces", &optimizer::awaits_pieces)
       .def_prop_ro("state_bytes", &optimizer::state_bytes)
@@ -313,6 +320,7 @@ NB_MODULE(_core, m) {
   bind_resharding(m);
   bind_regrouping(m);
   bind_channels(m);
+  bind_density_control(m);
   bind_division(m);
   bind_rates(m);
   bind_retention(m);
@@ -338,7 +346,8 @@ NB_MODULE(_core, m) {
          float epsilon, float max_norm, bool cuda, int threads, int block_length,
          counts const& boundaries, int lag, bool master_weights, element_type type,
          address residual, int buckets, bool bfloat16_residual, double ramp_power,
-         node_group const* in_node, int delay, std::int64_t delay_start, int damping) {
+         node_group const* in_node, int delay, std::int64_t delay_start, int damping,
+         double least_density, std::vector<double> const& densities) {
         scape::sparse_optimizer_options const options{
             .density = density,
             .ramp_steps = ramp_steps,
@@ -355,7 +364,9 @@ NB_MODULE(_core, m) {
             .ramp_power = ramp_power,
             .delay = delay,
             .delay_start = delay_start,
-            .damping = damping};
+            .damping = damping,
+            .least_density = least_density,
+            .densities = densities};
         // 128 elements are 16 bytes of an uncompressed mask, which NCCL copies fastest.
         scape::layout_options shards{
             .alignment = 128, .boundaries = boundaries, .block_length = block_length};
@@ -376,5 +387,5 @@ NB_MODULE(_core, m) {
       "epsilon"_a, "max_norm"_a, "cuda"_a, "threads"_a, "block_length"_a, "boundaries"_a, "lag"_a,
       "master_weights"_a, "type"_a, "residual"_a, "buckets"_a = 0, "bfloat16_residual"_a = false,
       "ramp_power"_a = 1.0, "node"_a.none() = nullptr, "delay"_a = 0, "delay_start"_a = -1,
-      "damping"_a = 0);
+      "damping"_a = 0, "least_density"_a = 0.0, "densities"_a = std::vector<double>());
 }

@@ -82,6 +82,11 @@ class optimizer {
   //! For these two, see embedded_optimizer.
   virtual void arrive(address stream) = 0;
   virtual void note_meeting(address stream) = 0;
+  //! Returns the address of two doubles: see embedded_optimizer::write_link_times().
+  [[nodiscard]] virtual address link_times(address stream) = 0;
+  //! For these two, see embedded_optimizer.
+  virtual void choose_density(std::int64_t call, double density) = 0;
+  [[nodiscard]] virtual bool is_link_bound(address stream) = 0;
   //! Between steps: see step_arguments::flush.
   virtual void flush_next(address stream) = 0;
 
@@ -187,11 +192,14 @@ class optimizer_of final : public optimizer {
                           options.buckets > 0 ? without_boundaries(shards) : shards)),
         plan_(std::move(node.plan)),
         placement_{.boundaries = options.buckets > 0 ? shards.boundaries : counts{},
-                   .slice_begins = slice_begins()},
+                   .slice_begins = slice_begins(),
+                   .is_given_densities = true},
+        densities_(options.densities.begin(), options.densities.end()),
         state_bytes_(own_bytes() + embedded::storage_bytes(who(), layout_, options, placement_)),
         memory_(allocate(state_bytes_ + type::scratch_bytes(layout_, options))),
         optimizer_(
-            comm_, layout_, options, placement_, memory_.first(state_bytes_).subspan(own_bytes()),
+            comm_, layout_, with_own_densities(options), placement_,
+            memory_.first(state_bytes_).subspan(own_bytes()),
             std::span(
                 reinterpret_cast<std::byte*>(given.residual),
                 given.residual == 0 ? 0 : type::residual_bytes(layout_, options.residual_format))) {
@@ -199,6 +207,7 @@ class optimizer_of final : public optimizer {
     settings_ = memory.take<tensor_settings>(tensor_count()).data();
     steps_ = memory.take<std::int64_t>(tensor_count()).data();
     scalars_ = memory.take<rule_scalars>(tensor_count());
+    link_times_ = memory.take<double>(2).data();
     intact_ = memory.take<bool>(1).data();
     paused_ = memory.take<bool>(tensor_count()).data();
     optimizer_.use_group_scalars(scalars_);
@@ -241,6 +250,17 @@ class optimizer_of final : public optimizer {
   [[nodiscard]] std::size_t spare_bytes() const override { return optimizer_.spare_bytes(); }
   void arrive(address stream) override { optimizer_.arrive(context_beside(stream)); }
   void note_meeting(address stream) override { optimizer_.note_meeting(context_beside(stream)); }
+  [[nodiscard]] address link_times(address stream) override {
+    optimizer_.write_link_times(context_beside(stream), link_times_);
+    return reinterpret_cast<address>(link_times_);
+  }
+  void choose_density(std::int64_t call, double density) override {
+    optimizer_.choose_density(call, density);
+  }
+  [[nodiscard]] bool is_link_bound(address stream) override {
+    select(stream);
+    return optimizer_.is_link_bound(context(stream));
+  }
   void flush_next(address stream) override {
     select(stream);
     optimizer_.flush_next();
@@ -417,6 +437,10 @@ class optimizer_of final : public optimizer {
     return shards;
   }
 
+  [[nodiscard]] sparse_optimizer_options with_own_densities(sparse_optimizer_options o) const {
+    o.densities = densities_;
+    return o;
+  }
   [[nodiscard]] detail::caller who() const noexcept {
     return {"sparse_optimizer", group_.rank, group_.size};
   }
@@ -473,7 +497,7 @@ class optimizer_of final : public optimizer {
   [[nodiscard]] std::size_t own_bytes() const {
     workspace_size size;
     size.add<tensor_settings>(tensor_count()).template add<std::int64_t>(tensor_count());
-    size.add<rule_scalars>(tensor_count()).template add<bool>(1);
+    size.add<rule_scalars>(tensor_count()).template add<double>(2).template add<bool>(1);
     size.add<bool>(tensor_count());
     if (plan_) node_type::add_storage(size, *plan_);
     return size.bytes();
@@ -569,12 +593,14 @@ class optimizer_of final : public optimizer {
   layout layout_;
   std::shared_ptr<detail::node_plan const> plan_;
   detail::state_placement placement_;
+  std::vector<double> densities_;
   std::size_t state_bytes_;
   std::span<std::byte> memory_;
   embedded optimizer_;
   std::unique_ptr<node_type> node_;
   tensor_settings* settings_ = nullptr;
   std::int64_t* steps_ = nullptr;
+  double* link_times_ = nullptr;
   bool* intact_ = nullptr;
   bool* paused_ = nullptr;
   std::span<rule_scalars> scalars_;

@@ -17,6 +17,7 @@
 #include <utility>
 #include <vector>
 
+#include <scape/detail/base/density_control.hpp>
 #include <scape/detail/base/division.hpp>
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
@@ -81,6 +82,23 @@ class embedded_optimizer {
   void note_meeting(context_type const& ctx) {
     auto& s = state();
     state_type::runtime::run(s.who(), ctx, detail::note_meeting{&s.trainer_state()->clock});
+  }
+
+  //! Writes the link_times of the step before the running one, as two doubles in the context's
+  //! memory. Call it once the running step knows whether it is skipped, and before its update.
+  void write_link_times(context_type const& ctx, double* to) {
+    auto const& s = state();
+    state_type::runtime::run(
+        s.who(), ctx, detail::write_link_times{s.time.gathered, s.ranks(), s.time.stride, to});
+  }
+  //! With state_placement::is_given_densities: sets the density of step number `call`, before the
+  //! step before it updates its shard or is handed over.
+  void choose_density(std::int64_t call, double density) noexcept {
+    state().chosen.choose(call, density);
+  }
+  //! See step_times. It waits as report() does.
+  [[nodiscard]] bool is_link_bound(context_type const& ctx) {
+    return state().observe_delivered(ctx).clock.shown.is_link_bound;
   }
 
   //! Makes the next step a flush, which sends every coordinate. This replaces step_arguments::flush

@@ -105,9 +105,18 @@ struct sparse_optimizer_options {  // NOLINT(*.Padding): initializers depend on 
   //! swapped. The elements keep their order in memory.
   bool allow_reshape = false;
 
+  //! Above 0, the density follows the link: each step sends as much as the compute can hide, at
+  //! least this and at most `density`, which must be below 1. Spans with a density of their own
+  //! keep it. Memory is sized for `density`, which no step exceeds: the warm-up only fades damping
+  //! in and postpones the delay. Results then depend on timing. Needs damping and a lag of 1.
+  double least_density = 0;
+  //! With least_density: step t takes entry t in place of a measured density. The entries that
+  //! step_report::next_density has given repeat a run bitwise. They must outlive the optimizer.
+  std::span<double const> densities = {};
+
   //! The exponent of layout::plan at `step`.
   [[nodiscard]] double ramp(std::int64_t step) const noexcept {
-    if (step >= ramp_steps) return 1;
+    if (step >= ramp_steps || least_density > 0) return 1;
     auto const done = static_cast<double>(step) / static_cast<double>(ramp_steps);
     return ramp_power == 1 ? done : std::pow(done, ramp_power);
   }
@@ -169,6 +178,9 @@ struct step_report {
   std::int64_t skipped_steps = 0;  //!< so far
   double gradient_norm = 0;        //!< of the mean gradient, as what was sent has it; with max_norm
   double clip_factor = 1;          //!< this and the three above: on a stream only from report(ctx)
+  //! With options.least_density: the density of the step that the trainer takes next, whichever
+  //! step the rest describes. Unlike `density`, it leaves out the spans that are always sent.
+  double next_density = 0;
   step_bytes bytes;
   step_milliseconds milliseconds;  //!< This and the next two: on a stream only from report(ctx).
   //! The rank, or in a hierarchy the node, that had its gradient last; -1 if none was later.
@@ -214,6 +226,23 @@ inline void expect_density(caller op, sparse_optimizer_options const& o) {
   return o;
 }
 
+inline void expect_valid_least_density(caller op, sparse_optimizer_options const& o) {
+  expect(is_finite(o.least_density) && o.least_density >= 0 && o.least_density <= o.density, op,
+         [&] {
+           return concat({"least_density is ", std::to_string(o.least_density),
+                          ", expected 0 to density, which is ", std::to_string(o.density)});
+         });
+  expect(o.least_density > 0 || o.densities.empty(), op, "densities needs least_density");
+  if (o.least_density == 0) return;
+  expect(o.density < 1, op, "least_density needs a density below 1");
+  expect(o.damping > 0 && o.lag == 1, op, "least_density needs damping and a lag of 1");
+  auto const fits = [&](double d) {
+    return is_finite(d) && d >= o.least_density && d <= o.density;
+  };
+  expect(std::ranges::all_of(o.densities, fits), op,
+         "an entry of densities is not between least_density and density");
+}
+
 //! Checks the options that memory sizes depend on.
 inline void expect_valid_sizes(caller op, sparse_optimizer_options const& o) {
   expect_at_most(op, "the lag", o.lag, max_lag);
@@ -250,6 +279,7 @@ inline void expect_valid(caller op, layout const& layout, sparse_optimizer_optio
   expect(o.chunks >= 0, op, "chunks is negative");
   expect(o.nan <= nan_policy::last, op, "nan is not a nan_policy");
   expect_valid_sizes(op, o);
+  expect_valid_least_density(op, o);
   expect(o.ramp_steps >= 0 || o.damping > 0 || !is_sparse(layout, o.density), op,
          "ramp_steps is not set, which a sparse run without damping needs; take 3/4 of the run's "
          "steps with ramp_power 0.5, or 0 for no ramp, or use damping");

@@ -18,7 +18,9 @@ enum class recipe_name : std::uint8_t {
   recommended,
   //! The same with about a fifth of the bytes, for links on which the delay cannot hide a
   //! recommended step. Give it twice AdamW's learning rate.
-  slow_links
+  slow_links,
+  //! The density follows the link, so results depend on timing. Keep AdamW's learning rate.
+  adaptive
 };
 
 //! A recipe's values. Change any of them before you make the layout and the optimizer.
@@ -34,15 +36,22 @@ struct recipe_settings {
 //! so are not among the values: `buckets` for a trainer that calls add_gradient() in its backward
 //! pass, and host_staged_communicator on GPUs. Throws argument_error if `name` is no recipe.
 [[nodiscard]] inline recipe_settings settings_of(recipe_name name) {
-  detail::expect(name <= recipe_name::slow_links, "settings_of", "the argument is not a recipe");
+  detail::expect(name <= recipe_name::adaptive, "settings_of", "the argument is not a recipe");
   recipe_settings result{
       {.ramp_steps = detail::default_ramp_steps, .delay = 1, .damping = detail::default_damping},
       {}};
+  if (name != recipe_name::recommended) {
+    result.options.format = wire::ternary;
+    result.shards.block_length = 16;
+  }
   if (name == recipe_name::slow_links) {
     result.options.density = 0.055;
-    result.options.format = wire::ternary;
     result.options.damping = 16;
-    result.shards.block_length = 16;
+  }
+  if (name == recipe_name::adaptive) {
+    result.options.density = 0.25;
+    result.options.least_density = 0.046875;
+    result.options.ramp_steps = 16;
   }
   result.shards.balance = result.options.density;
   return result;

@@ -93,6 +93,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         recipe: "recommended" chooses damping, a short sparsity warm-up, `delay` and on GPUs the
             host transport, in place of the defaults below. So call `deliver` at the end.
             "slow_links" also lowers `density` and `wire`, and wants twice the learning rate.
+            "adaptive" lets the density follow the link, at the dense optimizer's learning rate.
             Options that you pass override it. It leaves off, and logs, a part that is impossible.
             `density=1` turns its damping, warm-up and delay off, and `damping=0` the last two. A
             resumed run keeps the saved settings that you do not pass, with or without a recipe.
@@ -184,6 +185,11 @@ class SparseOptimizer(torch.optim.Optimizer):
         transport: how GPUs send their sparse messages. With "host" they go through pinned memory
             and gloo, so that no kernel waits for a slow link. "nccl" insists on NCCL. By default
             the backend of `process_group` decides. Results do not depend on it.
+        least_density: above 0, each step sends as much as the compute can hide: at least this, and
+            at most `density`, also in the warm-up. Groups with a density of their own keep it.
+            Results then depend on timing. Needs damping, and a `lag` of 1.
+        densities: with `least_density`, step t takes entry t in place of a measured density. To
+            repeat a run bitwise, pass the `report()["next_density"]` from before each of its steps.
         maximize: as in torch.optim.
         amsgrad: is not implemented, so True raises ValueError.
         differentiable: is not implemented, so True raises ValueError.
@@ -232,6 +238,8 @@ class SparseOptimizer(torch.optim.Optimizer):
         node_pg_options: dist.ProcessGroupNCCL.Options | None = None,
         damping: int = not_given(0, "<8, or 0 with ramp_steps or density=1>"),
         transport: str | None = None,
+        least_density: float = not_given(0.0),
+        densities: Iterable[float] = (),
         maximize: bool = False,
         amsgrad: bool = False,
         differentiable: bool = False,
@@ -616,6 +624,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             optimizer._training.resets = 0
             optimizer._training.norm_reads.note_step(optimizer._training.parameters)
         self._training.announce_end_of_warm_up()
+        self._training.advise_adaptive()
 
     @on_own_device
     def _any_rank(self, found: dict[torch.device, torch.Tensor]) -> None:
@@ -659,6 +668,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         "transfer_ms" is how long the communication took from then on, and "link_mbit_per_s" what
         this rank received in that time. See docs/waiting.md in the repository.
 
+        With `least_density`, "next_density" is that of the step that the script takes next.
         After `micro_batches`, "micro_batches_0", "micro_batches_1" and so on are the ranks' counts.
         With `ranks_per_node`, "bytes" came from other nodes, and "node_bytes" and "node_ms" are of
         the dense collectives within the node.

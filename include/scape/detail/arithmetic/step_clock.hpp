@@ -38,6 +38,11 @@ struct rank_times {
   //! that the trainer has computed since. Both are 0 in a first step.
   std::uint16_t transfer = 0, compute = 0;
 
+  [[nodiscard]] SCAPE_HOST_DEVICE static rank_times read(double const* slot) noexcept {
+    rank_times result;
+    memcpy(static_cast<void*>(&result), slot, sizeof(result));
+    return result;
+  }
   [[nodiscard]] SCAPE_HOST_DEVICE static std::uint16_t shortened(float value) noexcept {
     std::uint32_t bits = 0;
     memcpy(&bits, &value, sizeof(bits));
@@ -57,6 +62,20 @@ struct link_times {
   //! The shortest of the ranks' transfers. It is the last rank's, which waited for the link alone.
   double transfer = 0;
   double compute = 0;  //!< The slowest rank's, which is what a delay can hide.
+
+  //! Takes the rank_times of all ranks, which lie `stride` doubles apart.
+  [[nodiscard]] SCAPE_HOST_DEVICE static link_times of(double const* next, int ranks,
+                                                       std::int64_t stride) noexcept {
+    link_times result;
+    for (int r = 0; r < ranks; ++r, next += stride) {
+      auto const theirs = rank_times::read(next);
+      double const transfer = rank_times::widened(theirs.transfer);
+      double const compute = rank_times::widened(theirs.compute);
+      if (r == 0 || transfer < result.transfer) result.transfer = transfer;
+      if (r == 0 || compute > result.compute) result.compute = compute;
+    }
+    return result;
+  }
 };
 
 //! The times of a step's report: see step_milliseconds.
@@ -64,6 +83,7 @@ struct step_times {
   float wait = 0, transfer = 0, late = 0;
   int late_rank = -1;
   double total_wait = 0;
+  bool is_link_bound = false;  //!< Whether the link has held up the job for long.
 };
 
 //! With a delay, the trainer notes its own moments in a second clock. A moment of 0 is unknown.
@@ -75,7 +95,9 @@ struct step_clock {
   rank_times own;
   float behind = 0;  //!< The milliseconds by which the last rank arrived after this one.
   step_times running, shown;
-  link_times agreed;  //!< Those of the step before the running one.
+  //! The latest steps in a row whose transfers outlasted the compute, and by how much in all.
+  std::int64_t overruns = 0;
+  double overrun = 0;
 
   //! A trainer that was held up in its backward pass counts as having arrived that much earlier.
   SCAPE_HOST_DEVICE void arrive(std::int64_t now) noexcept { arrived = now - held; }
@@ -89,18 +111,13 @@ struct step_clock {
     ready = arrival > ended ? arrival : ended;
     behind = 0;
     running = {};
-    agreed = {};
   }
   //! Compares the rank_times of all ranks, which lie `stride` doubles apart.
   SCAPE_HOST_DEVICE void compare(double const* next, int ranks, std::int64_t stride) noexcept {
+    watch_link(link_times::of(next, ranks, stride));
     float first = 0, last = 0;
     for (int r = 0; r < ranks; ++r, next += stride) {
-      rank_times theirs;
-      memcpy(static_cast<void*>(&theirs), next, sizeof(theirs));
-      double const transfer = rank_times::widened(theirs.transfer);
-      double const compute = rank_times::widened(theirs.compute);
-      if (r == 0 || transfer < agreed.transfer) agreed.transfer = transfer;
-      if (r == 0 || compute > agreed.compute) agreed.compute = compute;
+      auto const theirs = rank_times::read(next);
       if (r == 0 || theirs.idle < first) first = theirs.idle;
       if (r > 0 && theirs.idle <= last) continue;
       last = theirs.idle;
@@ -123,6 +140,14 @@ struct step_clock {
   }
 
  private:
+  SCAPE_HOST_DEVICE void watch_link(link_times const& last) noexcept {
+    constexpr std::int64_t least_steps = 16;
+    constexpr double minute = 60'000, tolerated = 1.1;
+    bool const has_overrun = last.transfer > tolerated * last.compute;
+    overruns = has_overrun ? overruns + 1 : 0;
+    overrun = has_overrun ? overrun + last.transfer - last.compute : 0;
+    running.is_link_bound = overruns >= least_steps && overrun >= minute;
+  }
   [[nodiscard]] SCAPE_HOST_DEVICE static float between(std::int64_t from, std::int64_t to) {
     return from != 0 && to > from ? static_cast<float>(to - from) / 1e6F : 0;
   }
@@ -174,6 +199,19 @@ struct compare_times {
   std::int64_t stride;
   SCAPE_HOST_DEVICE void operator()() const {
     if (gathered != nullptr) clock->compare(gathered, ranks, stride);
+  }
+};
+
+//! Writes link_times as two doubles, which are 0 if `gathered` is null.
+struct write_link_times {
+  double const* gathered;
+  int ranks;
+  std::int64_t stride;
+  double* to;
+  SCAPE_HOST_DEVICE void operator()() const {
+    auto const times = link_times::of(gathered, gathered != nullptr ? ranks : 0, stride);
+    to[0] = times.transfer;
+    to[1] = times.compute;
   }
 };
 

@@ -36,6 +36,9 @@ struct description {
   bool has_default_warm_up = false;  //!< See binding_choices.
   checkpoint_disk disk = checkpoint_disk::shared;
 
+  //! It holds what options.densities points to.
+  std::shared_ptr<std::vector<double> const> densities = {};
+
   // These three have one entry per span.
   std::vector<parameter_span> spans = {};
   std::vector<void*> weights = {};

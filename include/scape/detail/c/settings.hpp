@@ -10,8 +10,10 @@
 #include <array>
 #include <chrono>
 #include <cstddef>
+#include <memory>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include <scape/detail/c/rank_optimizer.hpp>
 #include <scape/detail/c/status.hpp>
@@ -24,6 +26,10 @@ namespace scape::detail::c {
 //! The wire formats, in the order of scape_format.
 inline constexpr std::array wires = {wire::float32, wire::bfloat16, wire::float8, wire::float4,
                                      wire::ternary};
+
+//! The recipes, in the order of scape_recipe.
+inline constexpr std::array recipes = {recipe_name::recommended, recipe_name::slow_links,
+                                       recipe_name::adaptive};
 
 [[nodiscard]] inline wire wire_of(caller op, std::string_view name, scape_format format) {
   auto const index = static_cast<std::size_t>(format);
@@ -54,11 +60,13 @@ template <class Options>
 
 inline void use_recipe(caller op, scape_settings* given, scape_recipe name) {
   auto s = read_settings(op, given);
-  expect(name == SCAPE_RECIPE_RECOMMENDED || name == SCAPE_RECIPE_SLOW_LINKS, op,
+  expect(name >= SCAPE_RECIPE_RECOMMENDED && name <= SCAPE_RECIPE_ADAPTIVE, op,
          "recipe is not a scape_recipe");
-  auto const [options, shards] = settings_of(
-      name == SCAPE_RECIPE_RECOMMENDED ? recipe_name::recommended : recipe_name::slow_links);
+  auto const [options, shards] = settings_of(recipes[at(name - SCAPE_RECIPE_RECOMMENDED)]);
+  expect(options.least_density == 0 || s.size > offsetof(scape_settings, least_density), op,
+         "this recipe needs the scape_settings of a newer scape.h");
   s.density = options.density;
+  s.least_density = options.least_density;
   s.format = static_cast<scape_format>(std::ranges::find(wires, options.format) - wires.begin());
   s.block_length = shards.block_length;
   s.damping = options.damping;
@@ -79,6 +87,10 @@ inline void use_recipe(caller op, scape_settings* given, scape_recipe name) {
          "bfloat16_node_sums needs nodes; set ranks_per_node");
   expect(!s.overlap_node_sums || s.ranks_per_node != 1, op,
          "overlap_node_sums needs nodes; set ranks_per_node");
+  expect(s.density_count == 0 || (s.density_count > 0 && s.densities != nullptr), op,
+         "density_count is negative, or densities is NULL");
+  auto const densities =
+      std::make_shared<std::vector<double> const>(s.densities, s.densities + s.density_count);
   // A geometric warm-up cannot end at density 0.
   bool const warms_up = s.ramp_steps == SCAPE_DEFAULT_RAMP && s.damping > 0 && s.density > 0;
   auto ramp_steps = s.ramp_steps;
@@ -99,14 +111,17 @@ inline void use_recipe(caller op, scape_settings* given, scape_recipe name) {
                       .damping = s.damping,
                       .bfloat16_node_sums = s.bfloat16_node_sums,
                       .overlap_node_sums = s.overlap_node_sums,
-                      .allow_reshape = s.allow_reshape},
+                      .allow_reshape = s.allow_reshape,
+                      .least_density = s.least_density,
+                      .densities = *densities},
           .weight_decay = s.weight_decay,
           .gradient_divisor = s.gradient_divisor,
           .block_length = s.block_length,
           .adamw_steps = s.adamw_steps,
           .restarts_after_failure = s.restarts_after_failure,
           .has_default_warm_up = warms_up,
-          .disk = s.checkpoint_per_site ? checkpoint_disk::per_site : checkpoint_disk::shared};
+          .disk = s.checkpoint_per_site ? checkpoint_disk::per_site : checkpoint_disk::shared,
+          .densities = densities};
 }
 
 //! Makes the optimizer's checks before the ranks connect. A later refusal would abort the new

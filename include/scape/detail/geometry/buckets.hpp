@@ -160,6 +160,8 @@ struct state_placement {
   std::vector<std::int64_t> boundaries = {};
   //! If the spans are slices of a framework's tensors, this has each slice's offset in its tensor.
   std::vector<std::int64_t> slice_begins = {};
+  //! Whether a framework chooses the densities, because they must suit several optimizers.
+  bool is_given_densities = false;
 };
 
 //! Returns one layout per bucket, for the elements of that bucket that `given.part` syncs.

@@ -54,10 +54,11 @@ struct bucket {
     scaled_groups<context_type>::add_storage(size, l);
     size.add<topk_hint>(most_per_shard(l, &scape::layout::groups));
   }
-  //! Creates the bucket that follows `before`, or the first bucket if `before` is null. `l` and
-  //! `config` must outlive it.
+  //! Creates the bucket that follows `before`, or the first bucket if `before` is null. `l`,
+  //! `config` and `chosen` must outlive it.
   SCAPE_COLD bucket(caller op, scape::layout const& l, step_config const& config,
-                    bucket const* before, std::int64_t first_weight, arena& storage)
+                    chosen_densities const& chosen, bucket const* before, std::int64_t first_weight,
+                    arena& storage)
       : layout(&l),
         model_begin(first_weight),
         begin(before == nullptr ? 0 : before->end()),
@@ -67,7 +68,7 @@ struct bucket {
         words(2 * at(op.size)),
         scaled(op, l, op.rank, storage),
         hints(storage.take<topk_hint>(std::ssize(l.groups(op.rank)))),
-        densities(l, config),
+        densities(l, config, chosen),
         plan(l.plan(1)),
         next_plan(plan) {
     auto* const first = words.data();

@@ -9,6 +9,7 @@
 #include <string_view>
 
 #include <scape/detail/arithmetic/residual.hpp>
+#include <scape/detail/base/density_control.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/update_rule.hpp>
@@ -48,7 +49,11 @@ struct step_config {
   [[nodiscard]] std::int64_t short_warm_up() const noexcept {
     auto const steps = options.ramp_steps;
     bool const is_short = steps > 1 && steps <= fade_steps && undelayed_warm_up() == steps;
-    return options.damping > 0 && is_short ? steps : 0;
+    return options.damping > 0 && is_short && !follows_link() ? steps : 0;
+  }
+  [[nodiscard]] bool follows_link() const noexcept { return options.least_density > 0; }
+  [[nodiscard]] density_range densities() const noexcept {
+    return {options.least_density, options.density};
   }
   //! Whether the message memory is sized for the density instead of for dense steps. Only a short
   //! warm-up, a flush or a loaded mask can then need more.

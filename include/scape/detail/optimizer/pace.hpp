@@ -15,8 +15,8 @@
 #include <vector>
 
 #include <scape/detail/base/division.hpp>
-#include <scape/detail/base/seal.hpp>
 #include <scape/detail/host/runtime.hpp>
+#include <scape/detail/optimizer/posted_rows.hpp>
 #include <scape/layout.hpp>
 
 namespace scape::detail {
@@ -75,39 +75,22 @@ struct time_message {
 
 //! All ranks' times per micro-batch: one row for each local rank, and in it one time per node.
 template <class Context>
-class gathered_times {
+class gathered_times : public posted_rows<Context> {
  public:
   gathered_times(int nodes, int ranks_per_node)
-      : nodes_(at(nodes)),
-        row_((nodes_ + 1) / 2 * 2 + sizeof(seal) / sizeof(double)),
-        in_context_(at(ranks_per_node) * row_ * sizeof(double)),
-        on_host_(posts_.size() * in_context_.bytes().size()),
-        by_node_(nodes_) {}
+      : posted_rows<Context>(nodes, ranks_per_node, division_lag), by_node_(at(nodes)) {}
 
-  //! Returns the rows in the context's memory. Each ends with room for a checksum.
-  [[nodiscard]] std::span<std::byte> rows() const noexcept { return in_context_.bytes(); }
-  [[nodiscard]] double* row(int local_rank) const noexcept {
-    return reinterpret_cast<double*>(rows().data()) + at(local_rank) * row_;
-  }
-  //! Copies the rows of a step to the host, after the context's work. A delayed step calls it in
-  //! the background.
-  void post(caller op, Context const& ctx, std::int64_t step) {
-    runtime<Context>::enqueue_copy(op, ctx, copy_of(step), rows().data(), rows().size());
-    posts_[slot_of(step)].copied.record(op, ctx);
-    posts_[slot_of(step)].step = step;
-  }
   //! Returns the time of each node's slowest rank, as posted in `step` or else as known before.
-  //! Calls wait() if the context has yet to make that copy. Throws argument_error, as all ranks do,
-  //! if they have divided different numbers of micro-batches in that step.
+  //! For `wait` see read(). Throws argument_error, as all ranks do, if they have divided different
+  //! numbers of micro-batches in that step.
   template <class Wait>
   [[nodiscard]] std::span<double const> by_node(caller op, std::int64_t step, Wait const& wait) {
-    if (step < 0 || posts_[slot_of(step)].step != step) return by_node_;
-    if (!posts_[slot_of(step)].copied.is_reached()) wait();
-    std::span const all(copy_of(step), rows().size() / sizeof(double));
+    auto const all = this->read(step, wait);
+    if (all.empty()) return by_node_;
     std::ranges::fill(by_node_, 0);
     for (std::size_t i = 0; i < all.size(); ++i) {
-      auto const node = i % row_;
-      if (node >= nodes_) continue;
+      auto const node = i % this->stride();
+      if (node >= by_node_.size()) continue;
       auto const first = std::bit_cast<time_message>(all[0]);
       auto const theirs = std::bit_cast<time_message>(all[i]);
       expect(theirs.total == first.total, op, [&] {
@@ -120,21 +103,6 @@ class gathered_times {
   }
 
  private:
-  struct posted {
-    std::int64_t step = -1;
-    typename runtime<Context>::marker copied;
-  };
-  [[nodiscard]] std::size_t slot_of(std::int64_t step) const noexcept {
-    return at(step) % posts_.size();
-  }
-  [[nodiscard]] double* copy_of(std::int64_t step) const noexcept {
-    return reinterpret_cast<double*>(on_host_.bytes().data() + slot_of(step) * rows().size());
-  }
-
-  std::size_t nodes_, row_;
-  std::array<posted, division_lag + 1> posts_;
-  typename runtime<Context>::buffer in_context_;
-  typename runtime<Context>::host_side_buffer on_host_;
   std::vector<double> by_node_;
 };
 

@@ -6,6 +6,7 @@
 
 #include <cmath>
 #include <cstdint>
+#include <utility>
 
 #include <scape/detail/optimizer/state.hpp>
 
@@ -40,10 +41,19 @@ template <communicator C>
   return report.bytes.weights + (s.intake ? 0 : report.bytes.values);
 }
 
+template <communicator C>
+SCAPE_COLD void advise_adaptive(optimizer_state<C>& s) {
+  if (s.config.follows_link() || s.noise_rank() != 0) return;
+  if (std::exchange(s.has_advised_adaptive, true)) return;
+  warn(s.who(),
+       "the steps have waited for the link for over a minute; the recipe `adaptive` "
+       "sends only what their compute can hide");
+}
+
 //! Fills in the report's skip decision, clip factor, gradient norm, times and statistics. `state`
 //! is the step_state after the step, in host memory.
 template <communicator C>
-void report_state(step_report& report, optimizer_state<C> const& s, step_state const& state) {
+void report_state(step_report& report, optimizer_state<C>& s, step_state const& state) {
   auto const& options = s.config.options;
   report.skipped = state.skipped;
   report.skipped_steps = state.skipped_steps;
@@ -55,6 +65,7 @@ void report_state(step_report& report, optimizer_state<C> const& s, step_state c
   report.late_rank = times.late_rank;
   auto const megabits = 8e-6 * static_cast<double>(timed_bytes(report, s));
   report.link_mbit_per_s = times.transfer > 0 ? 1e3 * megabits / report.milliseconds.transfer : 0;
+  if (times.is_link_bound && s.binding.audits) advise_adaptive(s);
   if (options.statistics) {
     s.history.measure(s.who("sparse_optimizer::report"), s.arrays.residual, s.layout.size(),
                       report);

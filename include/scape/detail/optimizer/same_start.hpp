@@ -25,9 +25,9 @@
 namespace scape::detail {
 
 struct start_record {
-  std::array<double, 10> numbers;
+  std::array<double, 11> numbers;
   std::array<std::int32_t, 12> settings;
-  std::array<std::uint64_t, 5> hashes;
+  std::array<std::uint64_t, 6> hashes;
   std::uint64_t id = 0;       //!< for the lineage; that of the first rank counts
   std::uint64_t machine = 0;  //!< see hints::machine()
   std::uint64_t padding = 0;
@@ -61,13 +61,14 @@ template <class Context>
   auto const& o = config.options;
   auto const numbers = [](auto... x) { return std::array{static_cast<double>(x)...}; };
   return {numbers(l.size(), call, o.density, o.ramp_steps, o.beta1, o.beta2, o.epsilon, o.max_norm,
-                  o.ramp_power, o.delay_start),
+                  o.ramp_power, o.delay_start, o.least_density),
           {static_cast<std::int32_t>(message_shape(o.format, 0, 0).bits), o.lag, o.skip_nonfinite,
            o.chunks, o.register_memory, o.bias_correction, static_cast<std::int32_t>(o.format),
            o.buckets, static_cast<std::int32_t>(o.residual_format), o.delay, o.damping,
            o.damping > 0 && config.fuses_products},
           {hash_of<host_context>(who, std::as_bytes(std::span(config.rule))), l.fingerprint(),
-           hash_of<host_context>(who, std::as_bytes(groups)), masks_hash, weights_hash}};
+           hash_of<host_context>(who, std::as_bytes(groups)), masks_hash, weights_hash,
+           hash_of<host_context>(who, std::as_bytes(o.densities))}};
 }
 
 //! Throws argument_error for a field that differs on `rank`, with both values if `tell`.
@@ -94,13 +95,14 @@ SCAPE_COLD inline void expect_same_records(caller who, start_record const& own,
     }
   };
   compare(std::array{"number of parameters", "step", "density", "ramp_steps", "beta1", "beta2",
-                     "epsilon", "max_norm", "ramp_power", "delay_start"},
+                     "epsilon", "max_norm", "ramp_power", "delay_start", "least_density"},
           &start_record::numbers, true);
   compare(std::array{"bits of format", "lag", "skip_nonfinite", "chunks", "register_memory",
                      "bias_correction", "format", "buckets", "residual_format", "delay", "damping",
                      "use of fused multiply-add in damping (-mfma)"},
           &start_record::settings, true);
-  compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights"},
+  compare(std::array{"rule", "layout", "learning rates or weight decays", "masks", "weights",
+                     "densities"},
           &start_record::hashes, false);
 }
 

@@ -31,6 +31,7 @@
 #include <scape/detail/optimizer/extra_memory.hpp>
 #include <scape/detail/optimizer/last_rates.hpp>
 #include <scape/detail/optimizer/lineage.hpp>
+#include <scape/detail/optimizer/link_follower.hpp>
 #include <scape/detail/optimizer/loaded_facts.hpp>
 #include <scape/detail/optimizer/mask_history.hpp>
 #include <scape/detail/optimizer/mask_ring.hpp>
@@ -116,7 +117,7 @@ struct optimizer_state : optimizer_shape {
            "overlap_node_sums needs a hierarchy");
     buckets.reserve(where.runs.size());
     for (auto const& l : bucket_layouts()) {
-      buckets.emplace_back(who(), l, config, buckets.empty() ? nullptr : &buckets.back(),
+      buckets.emplace_back(who(), l, config, chosen, buckets.empty() ? nullptr : &buckets.back(),
                            where.runs[buckets.size()].begin, storage);
     }
     if (config.options.buckets > 0) {
@@ -130,6 +131,8 @@ struct optimizer_state : optimizer_shape {
       static_cast<void>(comm_lock::of(who(), *comm));
       delay = std::make_unique<delay_state<C>>(who(), *this, config, storage);
     }
+    if (config.follows_link() && !within.is_given_densities)
+      link = std::make_unique<link_follower<context_type>>(config, where.part.count);
     if (config.rule_decays_matrices) {
       for (auto& m : matrices) m.decay_scale = 0;
     }
@@ -208,13 +211,18 @@ struct optimizer_state : optimizer_shape {
   //! Returns the number of the step that is being communicated, counting skipped steps too. With a
   //! delay, the trainer may already be in the next step.
   [[nodiscard]] std::int64_t call() const noexcept { return running.step; }
-  void begin_exchange() {
+  void begin_exchange(context_type const& ctx) {
     running = {};
     running.step = slots.calls();
     time = {};
+    if (link) link->choose(call(), chosen, [&] { finish(ctx); });
     if (!is_divided()) return;
     time = {true, time_message::pack(pacing->clock.seconds(), pacing->total)};
     pacing->divider.count_step();
+  }
+  //! Call it whenever `report` or the number of calls has changed.
+  void report_next_density() noexcept {
+    if (config.follows_link()) report.next_density = chosen.of(slots.calls());
   }
   //! Notes that the trainer has stopped computing, and from now on waits for the optimizer.
   SCAPE_NOINLINE void arrive(caller op, context_type const& ctx) {
@@ -365,6 +373,9 @@ struct optimizer_state : optimizer_shape {
     slots.resume(steps + skipped);
     if (pacing && pacing->step != pacing->no_step) pacing->step = pacing->replaced_step;
     for (auto& b : buckets) b.resume(op, slots.calls());
+    chosen.restart();
+    if (link) link->restart();
+    report_next_density();
     history.clear(op);
     if (intake) intake->resume(op, fresh.scalars, ranks());
   }
@@ -384,6 +395,22 @@ struct optimizer_state : optimizer_shape {
     masks.adopt(op, slots.calls(), under_way, [&](std::span<mask_word const> mask) {
       for (auto& b : buckets) b.adopt(mask);
     });
+    if (config.follows_link()) recover_density();
+  }
+  //! Finds the density at which the loaded mask was selected, since a checkpoint holds only that
+  //! mask. The plans' counts are linear in the density, up to rounding.
+  SCAPE_COLD void recover_density() {
+    double loaded_count = 0, none = 0, all = 0;
+    for (auto& b : buckets) {
+      b.densities.plan(slots.calls(), b.plan);
+      loaded_count += static_cast<double>(b.plan.total());
+      none += static_cast<double>(b.layout->plan(0).total());
+      all += static_cast<double>(b.layout->plan(1).total());
+    }
+    if (loaded_count > none && all > none)
+      chosen.choose(slots.calls(),
+                    config.densities().nearest((loaded_count - none) / (all - none)));
+    report_next_density();
   }
   //! Completes or abandons all running collectives. Marks the optimizer as failed if that leaves
   //! its state incomplete.
@@ -515,6 +542,7 @@ struct optimizer_state : optimizer_shape {
   //! A rank's own gradient is clipped to the first bound if its share is at most the mean.
   double equal_norm_bound = norm_bound(config), own_norm_bound = equal_norm_bound;
   bool lossy = config.is_lossy(model());
+  chosen_densities chosen{config};
 
   // These two are declared before `buckets`, so that they outlive the transfers that use them.
   //! Holds messages that exceed the caller's memory: see message_memory.hpp.
@@ -542,6 +570,9 @@ struct optimizer_state : optimizer_shape {
   bool replaces_rule_decay = false;
   step_notices<context_type> notices;
   std::unique_ptr<pace<context_type>> pacing;  //!< null until the first next_micro_batch()
+  //! Null without options.least_density, or if a framework chooses the densities.
+  std::unique_ptr<link_follower<context_type>> link;
+  bool has_advised_adaptive = false;
   travelling_time time;
   last_rates rates{config.follows_rates() && model().size() > 0 ? at(layout.parameter_groups())
                                                                 : 0};

@@ -29,7 +29,8 @@ struct adamw_moments {
 template <communicator C>
 SCAPE_COLD void start_at_step(caller op, optimizer_state<C>& s, std::int64_t steps) {
   s.resume(op, steps, /*skipped=*/0);
-  s.begin_exchange();
+  s.running = {};
+  s.running.step = steps;
   auto const mask = leading_mask(s);
   auto const slot = s.masks.ring().global(steps);
   optimizer_state<C>::runtime::copy(op, slot.data(), mask.data(), slot.size_bytes());

@@ -264,7 +264,7 @@ class by_tensor {
       runtime::run(op_, ctx_, detail::note_hold{&s_.trainer_state()->clock, sign});
   }
   void wait_for_mask() const {
-    s_.begin_exchange();
+    s_.begin_exchange(ctx_);
     for (auto& b : s_.buckets) b.densities.plan(s_.call(), b.plan);
     in_.unsummed = s_.buckets.size();
     named const waiting("scape::mask");

@@ -11,8 +11,8 @@
 
 #include <scape/detail/optimizer/report.hpp>
 #include <scape/detail/step/bucket_exchange.hpp>
-#include <scape/detail/step/division.hpp>
 #include <scape/detail/step/node_mean.hpp>
+#include <scape/detail/step/share_times.hpp>
 #include <scape/detail/step/update.hpp>
 
 namespace scape::detail {
@@ -87,6 +87,7 @@ struct delayed_step {
     }
     delay.in_flight = true;
     s.slots.count_step(/*captured=*/false);
+    s.report_next_density();
     s.order.end_step();
   }
   [[nodiscard]] delayed_step on(context_type work) const {

@@ -5,8 +5,7 @@
 //! Divides a step's batch by the ranks' speeds: see sparse_optimizer::next_micro_batch().
 //!
 //! A division lasts for one step, and takes the place of the trainer's shares and gradient divisor.
-//! Each rank's time rides in the all-gather of the step's norm. A node then all-gathers what its
-//! ranks have received, so that every rank knows all times.
+//! share_times.hpp brings the ranks' times to the host.
 
 #include <algorithm>
 #include <cstdint>
@@ -16,7 +15,6 @@
 
 #include <scape/detail/base/warning.hpp>
 #include <scape/detail/optimizer/state.hpp>
-#include <scape/detail/step/decide.hpp>
 
 namespace scape::detail {
 
@@ -123,29 +121,6 @@ template <communicator C>
   if (p.left.size() > 0) return micro_batch{p.left.begin++, p.left.size() == 0};
   end_micro_batches(op, ctx, s);
   return std::nullopt;
-}
-
-struct copy_strided {
-  double const* from;
-  std::int64_t stride;
-  double* to;
-  SCAPE_HOST_DEVICE void operator()(std::int64_t i) const noexcept { to[i] = from[i * stride]; }
-};
-
-//! Hands the times of a divided step to the host. Call it after the step's last small all-gather.
-template <communicator C, class Topology>
-void share_times(caller op, typename C::context_type const& ctx, optimizer_state<C>& s,
-                 [[maybe_unused]] Topology& topology) {
-  if (!s.time.is_divided) return;
-  // A step that neither clips nor checks its gradient has had no such all-gather.
-  if (s.time.gathered == nullptr) partial_sums<C>{s}.gather(ctx).wait(ctx);
-  auto& times = s.pacing->times;
-  optimizer_state<C>::runtime::for_each_index(
-      op, ctx, s.ranks(),
-      copy_strided{s.time.gathered + 1, s.time.stride, times.row(s.where.part.index)});
-  if constexpr (Topology::takes_turns)
-    topology.node().gather_rows(op, ctx, times.rows(), s.arrays.state);
-  times.post(op, ctx, s.call());
 }
 
 }  // namespace scape::detail

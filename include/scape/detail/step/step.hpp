@@ -45,6 +45,7 @@
 #include <scape/detail/step/flat_topology.hpp>
 #include <scape/detail/step/node_mean.hpp>
 #include <scape/detail/step/select.hpp>
+#include <scape/detail/step/share_times.hpp>
 #include <scape/detail/step/update.hpp>
 #include <scape/detail/step/whole_gradient.hpp>
 
@@ -85,7 +86,7 @@ struct optimizer_step {
     expect_ranks_alike<typename Gradient::value_type>(op, ctx, s, topology, weights);
     watch_rule_decay<Rule>(op, ctx, s);
     s.order.begin(op, step_phase::idle);
-    s.begin_exchange();
+    s.begin_exchange(ctx);
     migrations::subtract_loaded_weights(op, s, weights);
     if (!s.delays()) watch_weights(weights);
   }
@@ -250,6 +251,7 @@ struct optimizer_step {
       }
       if (s.intake) buckets(ctx).keep_sums_if_skipped();
       s.report = s.delay->report;
+      s.report_next_density();
       s.end_flight();
       report_outcome(op, ctx, s, s.slots.calls(),
                      show_times{&s.arrays.state->clock, &s.trainer_state()->clock});
@@ -410,6 +412,7 @@ struct optimizer_step {
     report_outcome(op, ctx, s, s.slots.calls() + 1);
     static_cast<void>(s.follow_jumps(s.slots.calls()));  // This step has waited anyway.
     s.slots.count_step(capturing);
+    s.report_next_density();
     s.order.end_step();
     s.show_notices();
     return s.report;

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from .memory import Budget, Residual
 from .prediction import (
+    ADAPTIVE,
     AS_GOOD,
     MATMUL_SHARE,
     RECIPE,
@@ -101,7 +102,7 @@ def timeout(minutes: int) -> Iterator[str]:
 
 def _call(choice: Format, ranks_per_node: int, residual: Residual, on_nccl: bool = False) -> str:
     """Names the recipe, and only the options that differ from it."""
-    lr = "lr" if choice == RECIPE else "2 * lr"
+    lr = "2 * lr" if choice == SLOW_LINKS else "lr"
     lines = [f'model.parameters(), lr={lr}, betas=betas, recipe="{RECIPE_NAMES[choice]}"']
     if saving := residual.arguments():
         lines.append(saving)
@@ -122,9 +123,12 @@ def verdict(
     ranks_per_node: int,
     budget: Budget,
     on_nccl: bool = False,
+    adapts: bool = False,
 ) -> Iterator[str]:
-    choice = choose(passes, costs, times)
-    cost, seconds = costs[choice], times[choice].delay
+    """`adapts` says that `budget` is that of the adaptive recipe, which then takes the place of the
+    one for slow links. At that one's density, it sends the same."""
+    timed = choose(passes, costs, times)
+    choice, cost, seconds = ADAPTIVE if adapts else timed, costs[timed], times[timed].delay
     residual, ddp_fits = budget.choice(), budget.fits(budget.ddp)
     if ddp <= AS_GOOD * seconds and ddp_fits:
         yield f"DDP is as good: {ddp:.3f} s per step, against scape's {seconds:.3f} s."
@@ -138,19 +142,22 @@ def verdict(
         return
     if ddp <= AS_GOOD * seconds:
         yield "DDP would be at least as fast, but does not fit the memory."
-    name = "recipe" if choice == RECIPE else "recipe for slow links"
-    if hides_network(passes, cost, times[choice]):
+    name = {SLOW_LINKS: "recipe for slow links", ADAPTIVE: "adaptive recipe"}.get(choice, "recipe")
+    if hides_network(passes, cost, times[timed]):
         yield f"The {name} hides this network:"
     else:
         yield f"No recipe hides this network; longer steps would. The best is the {name}:"
     yield _call(choice, ranks_per_node, residual, on_nccl)
     yield "lr and betas are your AdamW's. Call deliver() after the last step."
     yield f"A step takes {seconds:.3f} s, which is {ddp / seconds:.1f} times as fast as DDP."
+    if adapts:
+        yield f"That is at density {timed.density}. A run chooses its own, by the link."
     yield f"Of that, the optimizer's update takes {cost.update:.3f} s on this rank's device."
     if (beside := cost.pack + cost.shard + cost.select) > passes.seconds:
         yield f"The optimizer's background work takes {beside:.3f} s, which outlasts the compute."
     warm_up = RECIPES[RECIPE_NAMES[choice]]["ramp_steps"]
-    yield f"The first {warm_up} steps are slower, since they send more and wait for the network."
+    why = "wait for the network" if adapts else "send more and wait for the network"
+    yield f"The first {warm_up} steps are slower, since they {why}."
     if residual.is_offloaded:
         yield "These times leave out the residual's transfers between the host and the GPU."
     if choice != RECIPE:

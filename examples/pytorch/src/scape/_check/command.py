@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from textwrap import indent
 
 import torch
@@ -119,10 +120,15 @@ def _prediction(
     yield from advice.table(costs, times, ddp, job.ranks_per_node)
     job.progress("sizing the optimizer")
     choice = prediction.choose(passes, costs, times)
-    budget = memory.budget(job, parameters, args.activations or 0, choice, ranks_on_host)
+    needs = partial(memory.budget, job, parameters, args.activations or 0)
+    # The adaptive recipe needs more memory than the one for slow links, which remains otherwise.
+    adapts = choice == prediction.SLOW_LINKS
+    budget = needs(prediction.ADAPTIVE if adapts else choice, ranks_on_host)
+    if adapts and budget.choice() is None:
+        adapts, budget = False, needs(choice, ranks_on_host)
     yield from advice.memory_table(budget, bool(args.activations))
     yield ""
-    yield from advice.verdict(passes, costs, times, ddp, job.ranks_per_node, budget, nccl)
+    yield from advice.verdict(passes, costs, times, ddp, job.ranks_per_node, budget, nccl, adapts)
     # An all-reduce of the weights gives an upper bound on the time to broadcast them.
     broadcast = all_reduce(parameters * job.dtype.itemsize)
     yield from advice.timeout(prediction.timeout_minutes(times[prediction.Format(1.0)], broadcast))

@@ -40,7 +40,8 @@ def _format_of(recipe: str) -> Format:
 
 
 RECIPE, SLOW_LINKS = _format_of("recommended"), _format_of("slow_links")
-RECIPE_NAMES = {RECIPE: "recommended", SLOW_LINKS: "slow_links"}
+ADAPTIVE = _format_of("adaptive")  # It has the highest density, which sets the memory.
+RECIPE_NAMES = {RECIPE: "recommended", SLOW_LINKS: "slow_links", ADAPTIVE: "adaptive"}
 
 
 class Curve(NamedTuple):

@@ -161,6 +161,11 @@ class Engine:
         """Makes reported_square() the squared norm of what this step has sent."""
         self.squares[1:] = self.squared_norm
 
+    def link_times(self) -> torch.Tensor:
+        """Returns the previous step's transfer and compute time, on which the replicas agree. Call
+        it between the step's decision to skip and its update."""
+        return self._comm.at(self.core.link_times(self.stream()), 16).view(torch.float64)
+
     def is_intact(self) -> torch.Tensor:
         """Returns a device flag that is false once a message has failed its checksum. The skip flag
         and the norm are then undefined."""

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from numbers import Integral, Real
 from typing import Any, NamedTuple, TypeVar, cast
@@ -86,6 +86,8 @@ class EngineOptions:
     delay: int
     delay_start: int  # -1 if not given
     damping: int
+    least_density: float
+    densities: tuple[float, ...]
 
 
 @dataclass(frozen=True)
@@ -130,6 +132,7 @@ class Options(EngineOptions):
             node_pg_options=checked_options("node_pg_options", given["node_pg_options"]),
         )
         check_arguments(given, given["model"])
+        given.update(checked_densities(given))
         check_transport(given["transport"])
         check_delay(given["delay"], arguments["delay_start"], given["lag"])
         check_divide_factor(factor := given["gradient_divide_factor"])
@@ -218,6 +221,25 @@ def checked_damping(damping: object) -> int:
     if not 0 <= int(damping) <= MOST_DIRECTIONS:
         raise ValueError(f"damping is {damping}, expected 0 to {MOST_DIRECTIONS} directions")
     return int(damping)
+
+
+def checked_densities(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns `least_density` and `densities` as floats. Raises TypeError or ValueError, on this
+    rank only, if they are invalid."""
+    least, most, given = options["least_density"], options["density"], options["densities"]
+    if isinstance(least, bool) or not isinstance(least, Real):
+        raise TypeError(f"least_density is {least!r}, expected a number")
+    entries = [*given] if isinstance(given, Iterable) else [None]
+    if not all(isinstance(entry, Real) for entry in entries):
+        raise TypeError('densities is no list of numbers; collect report()["next_density"]')
+    low, densities = float(least), (*map(float, entries),)
+    if not 0 <= low <= most:
+        raise ValueError(f"least_density is {least}, expected 0 to density, which is {most}")
+    if low and (most == 1 or not options["damping"] or options["lag"] != 1):
+        raise ValueError("least_density needs a density below 1, damping, and a lag of 1")
+    if not all(low and low <= entry <= most for entry in densities):
+        raise ValueError("densities needs least_density, and entries from that to density")
+    return {"least_density": low, "densities": densities}
 
 
 def check_divide_factor(factor: object) -> None:

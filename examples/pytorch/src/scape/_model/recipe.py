@@ -25,10 +25,11 @@ _OFF: dict[str, Any] = {
     "damping": 0,
     "ramp_steps": -1,
     "delay": 0,
+    "least_density": 0.0,
     "transport": None,
 }
 # Each recipe's learning rate, as a multiple of dense AdamW's.
-RATE_FACTORS = {"recommended": 1, "slow_links": 2}
+RATE_FACTORS = {"recommended": 1, "slow_links": 2, "adaptive": 1}
 # The sparsity warm-up of an undamped run, as docs/recipe.md recommends it.
 _UNDAMPED_SHARE, _UNDAMPED_POWER = 0.75, 0.5
 
@@ -78,6 +79,8 @@ def options_of(arguments: Mapping[str, Any], rule: str, gradient_name: str) -> O
     asked = set() if arguments["delay_start"] is None else {"delay"}
     obstacles = {k: why for k, why in obstacles.items() if k not in asked}
     values = {k: v for k, v in values.items() if not _is_given(k, arguments)}
+    if not values.get("least_density"):
+        obstacles.pop("least_density", None)
     left_off = {k: why for k, why in {**obstacles, **preset.obstacles}.items() if k in values}
     values = {k: v for k, v in values.items() if k not in left_off}
     options = Options.of({**arguments, **values, "recipe": preset.name}, rule, gradient_name)
@@ -101,6 +104,8 @@ def fit_to_groups(options: Options, groups: Sequence[Mapping[str, Any]]) -> Opti
     if is_dense and options.has_chosen("damping") and can_do_without(options, "delay"):
         parts = "damping", "ramp_steps", "delay"
         options = without(options, dict.fromkeys(parts, "the density is 1"))
+    if options.least_density and is_dense:
+        options = without(options, {"least_density": "the density is 1"})
     return options
 
 
@@ -159,6 +164,8 @@ def describe(options: Options) -> str:
     shown = {name: getattr(options, name) for name in ("recipe", *values_of("recommended"))}
     shown["overlap_backward"] = options.overlap_backward
     shown["ramp_steps"] = max(options.ramp_steps, 0)
+    if not options.least_density:
+        del shown["least_density"]
     if options.delay_start >= 0:
         shown["delay_start"] = options.delay_start
     return ", ".join(f"{name}={value!r}" for name, value in shown.items())
@@ -174,9 +181,11 @@ def _obstacles_in(arguments: Mapping[str, Any]) -> dict[str, str]:
     found = {}
     if _is_given("damping", arguments) and arguments["damping"] == 0:
         # Without damping, so short a warm-up and so early a delay would cost loss.
-        found["ramp_steps"] = found["delay"] = "damping is 0"
+        found["ramp_steps"] = found["delay"] = found["least_density"] = "damping is 0"
+    if _is_given("density", arguments) and arguments["density"] == 1:
+        found["least_density"] = "the density is 1"
     if (lag := arguments["lag"]) != 1:
-        found["delay"] = f"lag is {lag}"
+        found["delay"] = found["least_density"] = f"lag is {lag}"
     if not dist.is_gloo_available():
         found["transport"] = "torch was built without gloo"
     return found

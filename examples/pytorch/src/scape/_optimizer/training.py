@@ -51,7 +51,7 @@ from .._step.replica import OwnGroups, Replica
 from .._step.step import Request
 from .._step.worker import expect_no_capture
 from .._watch import local_clipping, loss_scale
-from .._watch.audit import Audit, listed
+from .._watch.audit import PERIOD, Audit, listed
 from .._watch.compiled_graphs import CompiledGraphs
 from .._watch.group_tracker import GroupTracker
 from .._watch.unseen_tensors import expect_unseen_equal
@@ -174,6 +174,8 @@ class Training:
         theirs = other.options if ours.delay else recipe.without(other.options, {"delay": ""})
         if theirs.overlap_backward != ours.overlap_backward:
             raise ValueError("overlap_backward must be the same for the optimizers of also_steps")
+        if theirs.least_density != ours.least_density:
+            raise ValueError("least_density must be the same for the optimizers of also_steps")
         if first_delayed_step(theirs.for_engine()) != first_delayed_step(ours.for_engine()):
             raise ValueError(
                 "delay, and the step at which it starts, must be the same for the optimizers of "
@@ -353,7 +355,10 @@ class Training:
         except ValueError as e:
             error = e
         expect_agreement([*declared.split_groups, *stages], {}, error)
-        expect_agreement(parts.groups, {"damping": self.options.damping})
+        same = {name: getattr(self.options, name) for name in ("damping", "least_density")}
+        if self.options.least_density:
+            same.update(density=self.options.density, densities=self.options.densities)
+        expect_agreement(parts.groups, same)
         # With different node sizes, the copies of replicated or tied tensors would drift apart.
         nodes = {"the number of replicas per node": size}
         delayed = {"the first delayed step": first_delayed_step(engine)}
@@ -624,9 +629,19 @@ class Training:
 
     def announce_end_of_warm_up(self) -> None:
         """Call it after each step."""
-        steps = self.options.ramp_steps
+        steps = 0 if self.options.least_density else self.options.ramp_steps
         if (self.options.recipe or self.options.choices.is_default) and self.replica.calls == steps:
             self.announce(
                 f"the sparsity warm-up has ended after {steps} steps; later steps send less, so "
                 "measure the speed from here on"
+            )
+
+    def advise_adaptive(self) -> None:
+        """Call it after each step. It looks as seldom as the audit, which waits for the GPU too."""
+        replica = self.replica
+        is_due = replica.calls > PERIOD and replica.calls % PERIOD == 1
+        if is_due and replica.link is None and replica.is_link_bound():
+            self.announce(
+                'the steps have waited for the link for over a minute; recipe="adaptive" sends '
+                "only what their compute can hide"
             )

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 
 from .. import _core
+from .posts import Posts
 from .stopwatch import Stopwatch
 
 LAG: int = _core.DIVISION_LAG
@@ -52,14 +53,6 @@ class Shares(NamedTuple):
         return next((rank for rank, share in enumerate(self.among(size)) if share), 0)
 
 
-class _Posted(NamedTuple):
-    """The replicas' times of one step, on the host once `copied` has happened."""
-
-    step: int
-    seconds: torch.Tensor
-    copied: torch.cuda.Event | None
-
-
 class Pace:
     """Knows how fast the replicas are. All ranks must make the same calls.
 
@@ -74,18 +67,14 @@ class Pace:
     def restart(self) -> None:
         """Forgets the other replicas, after a change of ranks."""
         self._step = 0
-        self._posted: list[_Posted | None] = [None] * (LAG + 1)
+        self._posts = Posts(LAG)
         self._seconds: list[float] = []
         self._divider = _core.BatchDivider()
 
     def counts(self, total: int, replicas: int, width: int) -> list[int]:
         """Divides `total` micro-batches among the units of `width` consecutive replicas, for the
         next step. A unit is as slow as its slowest replica, and an unmeasured one is typical."""
-        posted = self._posted[(self._step - LAG) % len(self._posted)]
-        if posted is not None and posted.step == self._step - LAG:
-            if posted.copied is not None:
-                posted.copied.synchronize()
-            self._seconds = posted.seconds.tolist()
+        self._seconds = self._posts.read(self._step - LAG) or self._seconds
         seconds = [max(self._seconds[i : i + width], default=0) for i in range(0, replicas, width)]
         return [*self._divider.by_times(total, seconds)]
 
@@ -100,16 +89,5 @@ class Pace:
         return self._step - 1, times
 
     def post(self, step: int, seconds: torch.Tensor) -> None:
-        """Keeps all replicas' times of a step, in any common unit, without waiting for the device.
-        A delayed step calls it in the background."""
-        slot, copied = step % len(self._posted), None
-        if seconds.is_cuda:
-            if (old := self._posted[slot]) is not None and old.copied is not None:
-                on_host, copied = old.seconds, old.copied
-            else:
-                with torch.inference_mode(False):
-                    on_host = torch.empty_like(seconds, device="cpu", pin_memory=True)
-                copied = torch.cuda.Event()
-            seconds = on_host.copy_(seconds, non_blocking=True)
-            copied.record()
-        self._posted[slot] = _Posted(step, seconds, copied)
+        """Keeps all replicas' times of a step, in any common unit."""
+        self._posts.post(step, seconds)

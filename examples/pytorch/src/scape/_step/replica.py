@@ -40,6 +40,7 @@ from .delay import Delay, TailGroups
 from .division import Pace, Shares
 from .gradient_queue import GradientQueue
 from .life_cycle import Status
+from .link_follower import LinkFollower
 from .local_optimizer import LocalOptimizer
 from .private_parts import PrivateParts
 from .second_optimizer import SecondOptimizer
@@ -105,6 +106,7 @@ class Replica:
         calls: the steps taken or skipped, as the engines count them.
         repeats: how many of those the script has yet to run again; see repeat.py.
         shares: how the batch of the step that has begun, or else of the next one, is divided.
+        link: chooses the densities, with `least_density`.
         step_parts: the model-parallel groups that a step uses: `parts`, or their private duplicates
             after a regroup.
         wants_change: after a regroup, each step calls it to ask whether this rank wants another
@@ -153,6 +155,7 @@ class Replica:
             for members in sort_into_sets(parameters, order)
         ]
         self.pace: Pace = Pace(device)
+        self.link = LinkFollower(options) if options.least_density else None
         self.schedule: ScheduleWatch = ScheduleWatch()
         self.shares: Shares = Shares()
         self._last_shares = Shares(), Shares()  # Those of the last two steps, the older one first.
@@ -317,6 +320,12 @@ class Replica:
         """Tells the engines' clocks that the script has stopped computing."""
         for engine in () if self.interrupted else self._engines():
             engine.core.arrive(engine.stream())
+
+    def is_link_bound(self) -> bool:
+        """Whether the link has held up the steps for long. Waits for the device."""
+        self._settle_for_statistics()
+        last = self.parameter_sets[-1].engine
+        return not self.interrupted and bool(last.core.is_link_bound(last.stream()))
 
     def note_meeting(self) -> None:
         """Counts the time since arrive() as a wait, after collectives that no delay hides."""
@@ -559,6 +568,8 @@ class Replica:
             sum(p.length for p in parameter_set.parameters) for parameter_set in self.parameter_sets
         ]
         total = sum(lengths)
+        if "next_density" in report:  # After a load, the longest set's mask shows it best.
+            report["next_density"] = reports[lengths.index(max(lengths))]["next_density"]
         if len(reports) > 1 and total > 0:
             sent = sum(r["density"] * length for r, length in zip(reports, lengths))
             report["density"] = sent / total

@@ -144,6 +144,7 @@ class _Step:
         # The squared gradient norms of rank-local parameters and second optimizers.
         self._squares: Squares = []
         self._wait_until_sent: Job = lambda: None
+        self.link_number = 0
 
     def collect(self) -> None:
         """Collects and audits the gradients, and applies the previous step's delayed update."""
@@ -323,12 +324,26 @@ class _Step:
         if self._queue is not None:
             self._queue.end_step()
 
-    def times(self) -> torch.Tensor | None:
-        """Returns the replicas' times per micro-batch, if the script has divided this step."""
-        return self._agreement.times.view(torch.float16).double() if self._division.total else None
+    def times(self, first: _Step, last: _Step) -> torch.Tensor | None:
+        """Returns this optimizer's terms of the times that the `first` one needs: the replicas'
+        times per micro-batch if the step is divided, and then the link's two if it follows that.
+        The latter come from the `last` one's last engine, whose transfer includes the others'."""
+        terms = []
+        if first._division.total:
+            each = first._agreement.times.view(torch.float16).double()
+            terms.append(each if self is first else each.zero_())
+        if first.replica.link is not None:
+            each = self.engines[-1].link_times()
+            terms.append(each if self is last else each.zero_())
+        return torch.cat(terms) if terms else None
 
     def post(self, times: torch.Tensor) -> None:
-        self.replica.pace.post(self._number, times)
+        """Takes the sum of all times()."""
+        if (link := self.replica.link) is not None:
+            times, of_link = times.tensor_split([len(times) - 2])
+            link.posts.post(self.link_number, of_link)
+        if len(times):
+            self.replica.pace.post(self._number, times)
 
     def nonfinite(self, riders: torch.Tensor | None) -> torch.Tensor:
         """Returns this pipeline stage's skip flag, followed by the sums of `riders` over its ranks.
@@ -441,17 +456,28 @@ def _total(steps: Sequence[_Step], term: Callable[[_Step], torch.Tensor]) -> tor
     return total
 
 
+def _choose_density(steps: Sequence[_Step]) -> None:
+    """Gives all engines the first optimizer's density for the masks that this step selects."""
+    first = steps[0]
+    if first.replica.link is not None:
+        first.link_number, density = first.replica.link.begin_step(first.replica.calls)
+        for step in steps:
+            for engine in step.engines:
+                engine.core.choose_density(step.replica.calls + 1, density)
+
+
 def _share_skip_flag(steps: Sequence[_Step]) -> None:
-    """Also sums the times per micro-batch over the parts of the model, so that they agree."""
-    first, times = steps[0], steps[0].times()
+    """Also sums the steps' times over the parts of the model, so that they agree."""
+    first = steps[0]
+    times = {step: step.times(first, steps[-1]) for step in steps}
+    summed = times[first]
     if first.combines:
-        zeros = None if times is None else torch.zeros_like(times)
-        total = _total(steps, lambda step: step.nonfinite(times if step is first else zeros))
+        total = _total(steps, lambda step: step.nonfinite(times[step]))
         for engine in (engine for step in steps for engine in step.engines):
             engine.nonfinite.copy_(total[:1])
-        times = None if times is None else total[1:]
-    if times is not None:
-        first.post(times)
+        summed = None if summed is None else total[1:]
+    if summed is not None:
+        first.post(summed)
 
 
 def _share_norm(steps: Sequence[_Step]) -> None:
@@ -482,6 +508,7 @@ def _run_tail(steps: Sequence[_Step]) -> None:
 
 UNDELAYED = (
     _each(_Step.collect, _Step.average_dense, _Step.start_agreement, _Step.check, _Step.receive),
+    _choose_density,
     _each(_Step.count_call),
     _share_skip_flag,
     _each(_Step.reduce, _Step.count_used),
@@ -490,6 +517,7 @@ UNDELAYED = (
 )
 DELAYED = (
     _each(_Step.collect, _Step.start_agreement, _Step.check),
+    _choose_density,
     _each(_Step.count_call),
     _start_tail,
     _each(_Step.release),

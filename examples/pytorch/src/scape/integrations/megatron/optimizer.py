@@ -42,10 +42,11 @@ def get_megatron_optimizer(
     Args:
         scape: `recipe`, `density`, `damping`, `ramp_steps`, `ramp_power`, `wire`, `block_length`,
             `lag`, `buckets`, `residual_dtype`, `offload_residual`, `overlap_masks`,
-            `ranks_per_node`, `node_pg_options`, `transport`, `save_mean_residual`, `delay` and
-            `delay_start`, as for scape.SparseAdamW; `optimizer_class`; and `save_adamw_state`, with
-            which Megatron's own Adam can load the checkpoints too. Without `recipe`, `damping`,
-            `ramp_steps` and `delay`, a sparse run gets the recommended damping and warm-up.
+            `ranks_per_node`, `node_pg_options`, `transport`, `save_mean_residual`, `delay`,
+            `delay_start`, `least_density` and `densities`, as for scape.SparseAdamW;
+            `optimizer_class`; and `save_adamw_state`, with which Megatron's own Adam can load the
+            checkpoints too. Without `recipe`, `damping`, `ramp_steps` and `delay`, a sparse run
+            gets the recommended damping and warm-up.
 
     Raises:
         ValueError: on all ranks, for an option or a setting of Megatron's that is not supported.

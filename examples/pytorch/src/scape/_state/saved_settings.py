@@ -21,7 +21,7 @@ from .record import Record
 from .stored import Stored
 
 _RULE = {"damping": int, "ramp_steps": int, "ramp_power": float, "delay": int, "delay_start": int}
-_KEPT = {"density": float, "wire": str, "block_length": int, **_RULE}
+_KEPT = {"density": float, "least_density": float, "wire": str, "block_length": int, **_RULE}
 
 
 def record_of(options: Options) -> dict[str, Any]:
@@ -41,7 +41,11 @@ def adopt(options: Options, record: Mapping[str, Any]) -> Options:
     choices = options.choices._replace(inherited=record.get("recipe"))
     if "ramp_steps" in kept:
         choices = choices._replace(warm_up_share=record.get("warm_up_share", 0))
-    return replace(options, **kept, choices=choices)
+    options = replace(options, **kept, choices=choices)
+    # Only a damped, sparse run can follow its link.
+    if options.has_chosen("least_density") and (not options.damping or options.density == 1):
+        options = replace(options, least_density=0.0)
+    return options
 
 
 def resumed(

@@ -53,7 +53,7 @@ for page in sys.argv[1:]:
 END
 
 # Members of sparse_optimizer_options, and the first column of their table.
-members=$(sed -n '/^struct sparse_optimizer_options/,/^}/s/^  [a-z_:0-9]* \([a-z0-9_]*\) = .*/\1/p' \
+members=$(sed -n '/^struct sparse_optimizer_options/,/^}/s/^  [a-z_:0-9][a-z_:0-9<> ]* \([a-z0-9_]*\) = .*/\1/p' \
   include/scape/optim/options.hpp | sort)
 listed=$(sed -n '/^| `sparse_optimizer_options` |/,/^$/p' docs/cpp/optimizer.md | sed 1,2d |
   cut -d '|' -f 2 | grep -o '[a-z0-9_]*' | sort)

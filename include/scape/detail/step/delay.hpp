@@ -97,8 +97,8 @@ struct delayed_step {
     return moved;
   }
 
-  //! Packs and sends the buckets. If delay_state::has_copies is true, the trainer may add its next
-  //! gradients to the residual as soon as this work is done.
+  //! Packs and sends the values. With buckets and delay_state::has_copies, the trainer may add its
+  //! next gradients to the residual as soon as this work is done.
   void send() const {
     if constexpr (has_buckets) {
       named const sending("scape::reduce_scatter");
@@ -109,6 +109,8 @@ struct delayed_step {
       // needs no copy of the residual.
       if (!Topology::takes_turns)
         make_shortlists<Rule>(op, ctx, s, s.delay->memory, s.delay->hints);
+    } else {
+      sender.send_taken();
     }
   }
   [[nodiscard]] add_terms sum() const {

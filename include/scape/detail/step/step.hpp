@@ -209,7 +209,7 @@ struct optimizer_step {
   [[nodiscard]] auto hand_over(Weights const& weights, Gradient const& gradient,
                                add_terms const& nonfinite) const {
     s.order.begin(op, step_phase::exchange);
-    whole(gradient).send_ahead(nonfinite);
+    whole(gradient).take_in(nonfinite);
     return leave_in_flight(whole(gradient), weights);
   }
   template <class Weights>

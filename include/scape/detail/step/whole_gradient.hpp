@@ -78,12 +78,17 @@ struct whole_gradient {
     return sums.totals(&state->squared_norm);
   }
 
-  //! Replaces exchange() in a delayed step. Starts the all-to-all without knowing whether the other
-  //! ranks' gradients are finite, and does not wait for it. Call finish_exchanges() next, and then
-  //! take_back_if_skipped(), which returns the sent values to the residual if the step is skipped.
-  void send_ahead(add_terms const& nonfinite) const {
+  //! These two replace exchange() in a delayed step. They start the all-to-all without knowing
+  //! whether the other ranks' gradients are finite, and do not wait for it. The trainer calls the
+  //! first, and the background the second. A damped gradient is in the residual by then, so it is
+  //! packed there. Call finish_exchanges() next, and then take_back_if_skipped(), which returns the
+  //! sent values to the residual if the step is skipped.
+  void take_in(add_terms const& nonfinite) const {
     prepare(nonfinite, /*copies_mask=*/true);
-    start(/*only_messages=*/false, {1, &s.comm_stream, true});
+    if (!s.damping) start_ahead();
+  }
+  void send_taken() const {
+    if (s.damping) start_ahead();
   }
   [[nodiscard]] add_terms finish_exchanges() const {
     auto* const square = &s.arrays.state->squared_norm;
@@ -157,6 +162,7 @@ struct whole_gradient {
     return {exchange_rounds(s.layout, s.options().chunks, optimizer_state<C>::on_host),
             &s.comm_stream};
   }
+  void start_ahead() const { start(/*only_messages=*/false, {1, &s.comm_stream, true}); }
   void start(bool only_messages, exchange_overlap<context_type> const& overlap) const {
     named const sending("scape::reduce_scatter");
     auto& b = s.buckets[0];

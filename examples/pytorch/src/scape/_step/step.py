@@ -304,6 +304,11 @@ class _Step:
         for parameter_set in self._sets:
             parameter_set.release_tensors()
 
+    def send_delayed(self) -> None:
+        """Packs and sends the values, unless the gradient queue's worker does."""
+        for engine in self.engines if self._queue is None else ():
+            engine.core.send_delayed(engine.stream())
+
     def receive_delayed(self) -> None:
         self._wait_until_sent()
         self._wait_for_agreement()
@@ -523,6 +528,7 @@ DELAYED = (
     _each(_Step.release),
 )
 TAIL = (
+    _each(_Step.send_delayed),
     _each(_Step.receive_delayed),
     _share_skip_flag,
     _each(_Step.count_used),

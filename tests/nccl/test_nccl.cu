@@ -32,6 +32,7 @@
 #include "nccl/rank_threads.hpp"
 #include "support/raises.hpp"
 #include "support/rank_data.hpp"
+#include "support/warning_log.hpp"
 
 namespace {
 
@@ -443,6 +444,23 @@ TEST_CASE("the timeout restarts while the device makes progress") {
              comm.synchronize(ctx);
              CHECK(same_bits(y.read(), x.read()));
            });
+}
+
+TEST_CASE("a long wait for the device names the peer while it lasts, and tells of its end") {
+  if (!has_devices(2)) return;
+  auto const usual = std::exchange(scape::detail::long_wait_time, 20ms);
+  warning_log const log;
+  std::atomic<std::ptrdiff_t> before = -1;
+  on_ranks(2, relaxed, [&](comm_t& comm, scape::cuda_context const& ctx) {
+    meet(comm, ctx);
+    auto const lines = [] { return warning_log::count("s for rank 1; a rank is late"); };
+    if (comm.rank() == 0) before = lines();
+    while (comm.rank() == 1 && (before < 0 || lines() == before)) std::this_thread::sleep_for(1ms);
+    meet(comm, ctx);
+  });
+  CHECK(log.count("s for rank 1; a rank is late") > 0);
+  CHECK(log.count("wait for rank 1 has ended") == log.count("s for rank 1; a rank is late"));
+  scape::detail::long_wait_time = usual;
 }
 
 TEST_CASE("one thread closes all ranks in turn, although finalizing waits for all of them") {

@@ -45,6 +45,7 @@ def exported(folder, *arguments):
         ("ab", {}),
         ("abb", {"make": mixed, "overlap_backward": True, "buckets": 2}),
         ("aabb", {"ranks_per_node": 2}),
+        ("ab", {"recipe": "adaptive"}),
         pytest.param("aaabbb", {"ranks_per_node": 3, "buckets": 3}, marks=pytest.mark.slow),
         pytest.param("aabb", {"sharded": True}, marks=machine.fsdp2_averages),
         pytest.param("ab", {"delay": 0}, marks=pytest.mark.slow),
@@ -53,7 +54,7 @@ def exported(folder, *arguments):
             "ab", {"recipe": "slow_links", "save_mean_residual": True}, marks=pytest.mark.slow
         ),
     ],
-    ids=["recipe", "mixed", "nodes", "buckets", "fsdp2", "undelayed", "lossless", "mean"],
+    ids=["recipe", "mixed", "nodes", "adaptive", "buckets", "fsdp2", "undelayed", "lossless", "mean"],
 )
 def test_it_writes_the_delivered_weights(ranks, tmp_path, sites, options):
     expected = ranks(len(sites), save_at, tmp_path, [6], sites, options)[0]

@@ -8,6 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from reference import mlp, ours, train
+from regrouping import connect
 from scape._comm import long_waits
 
 UNDELAYED = {"damping": 8, "ramp_steps": 0}
@@ -38,10 +39,10 @@ def test_the_report_names_a_late_rank(ranks, options):
     assert 0 < late["link_mbit_per_s"] * late["transfer_ms"] * 1000 / 8 <= late["bytes"]
 
 
-def one_rank_stalls(folder):
+def one_rank_stalls(folder, standalone):
     """Rank 2 steps only once rank 0 has logged that it waits for it alone."""
     model, lines = mlp(), []
-    optimizer = ours(model, UNDELAYED)
+    optimizer = ours(model, UNDELAYED, process_group=connect(range(3)) if standalone else None)
     train(model, optimizer, range(3))
 
     def note(record):
@@ -62,8 +63,9 @@ def one_rank_stalls(folder):
 
 
 @pytest.mark.gloo_only("the host does not wait for NCCL")
-def test_a_long_wait_is_logged_while_it_lasts_and_when_it_ends(ranks, tmp_path):
-    during, after, *_ = ranks(3, one_rank_stalls, tmp_path)[0]
+@pytest.mark.parametrize("standalone", [False, True])
+def test_a_long_wait_is_logged_while_it_lasts_and_when_it_ends(ranks, tmp_path, standalone):
+    during, after, *_ = ranks(3, one_rank_stalls, tmp_path, standalone)[0]
     assert during.startswith("scape: rank 0 has waited") and "2; a rank is late" in during
     assert after.startswith("scape: rank 0's wait for rank") and "2 has ended after" in after
     assert "0, " not in during

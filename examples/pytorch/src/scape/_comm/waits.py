@@ -25,7 +25,7 @@ from .connections import (
     wait_for_ended,
 )
 from .host.mailbox import Transfer
-from .lifeline import link_of
+from .lifeline import job_ranks, link_of
 from .long_waits import Wait
 
 ASK_SECONDS = 1.0  # the interval at which a long wait checks the store for a peer's abort
@@ -102,6 +102,6 @@ def wait_for(
 def _own_and_missing(group: dist.ProcessGroup | None, works: Sequence[Any]) -> tuple[int, set[int]]:
     """Returns this rank's number in the job, and those of the peers that `works` wait for. Only a
     Transfer knows them, unless there is just one peer."""
-    ranks, own = dist.get_process_group_ranks(group or dist.group.WORLD), dist.get_rank(group)
+    ranks, own = job_ranks(group), dist.get_rank(group)
     missing = {peer for work in works if isinstance(work, Transfer) for peer in work.missing()}
     return ranks[own], {ranks[peer] for peer in ({1 - own} if len(ranks) == 2 else missing)}

@@ -31,6 +31,7 @@
 #include <scape/context/cuda.hpp>
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/comm/extensions.hpp>
+#include <scape/detail/comm/long_wait.hpp>
 #include <scape/detail/comm/nccl/abort_notice.hpp>
 #include <scape/detail/comm/nccl/channels.hpp>
 #include <scape/detail/comm/nccl/config.hpp>
@@ -410,13 +411,16 @@ class nccl_engine {
   void await(caller who, std::string_view late, std::chrono::milliseconds timeout,
              Done const& done) {
     auto const progress = [&] { return progress_.reached_count(); };
+    long_wait watch(who);
     auto const ended = [&] {
       if (done()) return true;
       expect_no_abort(who);
       check_watched(who);
+      // NCCL does not tell whose message is missing.
+      watch.check([&] { return size_ == 2 ? std::vector{1 - rank_} : std::vector<int>(); });
       return false;
     };
-    if (poll_while_progressing(timeout, ended, progress)) return;
+    if (poll_while_progressing(timeout, ended, progress)) return watch.end();
     blame_peer(who, std::string(late) + " within " + std::to_string(timeout.count()) + " ms");
   }
   void expect_no_abort(caller who) {

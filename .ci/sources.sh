@@ -65,7 +65,7 @@ convergence_extras  bench/time_to_loss/ bench/convergence/train_gpt
 step_timer          bench/@(__init__|exchange/|hooks/|step/*.py)
 frameworks_extras   bench/paci/
 # No test runs these benchmarks, so they are only linted.
-lint_changed        bench/@(check|finetune|schedules).py bench/checkpoint/*.py
+lint_changed        bench/@(check|finetune|schedules|waits).py bench/checkpoint/*.py
 END
 }
 

@@ -28,7 +28,7 @@ RUNS = {
     FAST: [
         DDP,
         f"{MULOCO} overlap=1 steps=1000 {SEED}",
-        f"{SCAPE} {ADAPTIVE} lr=6e-3 steps=660",
+        f"{SCAPE} {ADAPTIVE} lr=6e-3 steps=720",
         AS_IN_README,
         f"{DILOCO} overlap=1 steps=2000 {SEED}",
         f"{SPARSELOCO} steps=1600 {SEED}",

@@ -17,6 +17,7 @@
 #include <vector>
 
 #include <scape/optim/adamw.hpp>
+#include <scape/optim/recipe.hpp>
 #include <scape/optim/sparse_optimizer.cuh>
 
 #include "support/mirror_communicator.cuh"
@@ -30,8 +31,9 @@ void run(scape::layout const& layout, int steps) {
   using runtime = scape::detail::runtime<scape::cuda_context>;
   scape::bench::mirror_communicator<scape::cuda_context> comm(0, layout.shards());
   using optimizer = scape::sparse_optimizer<scape::adamw, decltype(comm)>;
-  scape::sparse_optimizer_options const options{
-      .density = 0.1, .ramp_steps = 0, .max_norm = 1, .chunks = 2};
+  auto options = scape::settings_of(scape::recipe_name::recommended).options;
+  options.ramp_steps = 0;
+  options.max_norm = 1;
   std::vector<T> values(static_cast<std::size_t>(layout.size()), T(0.0F));
   auto const bytes = std::span(values).size_bytes();
   scape::device_buffer const storage(optimizer::storage_bytes(layout, options));
@@ -61,16 +63,17 @@ int main(int argc, char** argv) try {
   if (words.size() != 5 || (words[3] != "float32" && words[3] != "bfloat16")) {
     throw std::invalid_argument("expected ELEMENTS RANKS BLOCK_LENGTH float32|bfloat16 STEPS");
   }
-  constexpr std::int64_t always = 32;
+  constexpr std::int64_t columns = 1024;
   std::int64_t const n = std::stoll(words[0]);
   int const ranks = std::stoi(words[1]);
-  if (ranks < 2 || ranks % 2 != 0 || n % ranks != 0 || n / ranks <= always) {
+  if (ranks < 2 || ranks % 2 != 0 || n % (ranks * columns) != 0 || n / ranks < 64 * columns) {
     throw std::invalid_argument(
-        "RANKS must be even and divide ELEMENTS into shards longer than 32");
+        "RANKS must be even, and divide ELEMENTS into shards of 64 or more rows of 1024");
   }
-  auto const layout = scape::bench::repeated_layout(
-      {{.length = n / ranks - always}, {.length = always, .policy = scape::span_policy::always}},
-      ranks, std::stoi(words[2]));
+  auto const layout =
+      scape::bench::repeated_layout({{.length = n / ranks - columns, .columns = columns},
+                                     {.length = columns, .policy = scape::span_policy::always}},
+                                    ranks, std::stoi(words[2]));
   (words[3] == "float32" ? run<float> : run<__nv_bfloat16>)(layout, std::stoi(words[4]));
 } catch (std::exception const& error) {
   std::cerr << who << ": " << error.what() << '\n';

@@ -4,7 +4,7 @@
 #   gpuless run sh bench/primitives/cuda/step_counters.sh PROGRAM ELEMENTS RANKS BLOCK_LENGTH float32|bfloat16 STEPS
 #
 # Prints the emulator's counters for the last step of cuda_step_counters, as the difference from a
-# run with one step less. The first step is dense.
+# run with one step less.
 set -eu
 
 if [ $# -ne 6 ] || [ "$6" -lt 2 ]; then
@@ -43,9 +43,10 @@ awk -v n="$2" '
     for (name in launches) {
       if (launches[name] == 0) continue
       total += launches[name]
+      moved += bytes[name]
       printf "| `%s` | %d | %.1f | %.1f | %.2f |\n", name, launches[name],
              32 * instructions[name] / n, active[name] / instructions[name], bytes[name] / n | "sort"
     }
     close("sort")
-    print "| all | " total " | | | |"
+    printf "| all | %d | | | %.2f |\n", total, moved / n
   }' "$folder/1" "$folder/2"

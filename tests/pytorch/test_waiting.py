@@ -3,6 +3,7 @@
 
 import logging
 import time
+from unittest import mock
 
 import pytest
 import torch
@@ -69,6 +70,14 @@ def test_a_long_wait_is_logged_while_it_lasts_and_when_it_ends(ranks, tmp_path, 
     assert during.startswith("scape: rank 0 has waited") and "2; a rank is late" in during
     assert after.startswith("scape: rank 0's wait for rank") and "2 has ended after" in after
     assert "0, " not in during
+
+
+@pytest.mark.parametrize("seconds, lines", [(9, 0), (10.5, 1), (60, 0)])
+def test_a_rank_that_was_suspended_blames_no_peer(seconds, lines):
+    with mock.patch.multiple(long_waits, time=mock.DEFAULT, log=mock.DEFAULT) as mocks:
+        mocks["time"].monotonic.side_effect = [0, seconds]
+        long_waits.Wait(lambda: (0, [1])).check()
+    assert mocks["log"].warning.call_count == lines
 
 
 def traced():

@@ -31,7 +31,14 @@ class long_wait {
   //! Warns once the wait is long. missing() returns the ranks that have not done their part.
   template <class F>
   void check(F const& missing) {
-    if (clock::now() >= due()) tell(missing());
+    auto const now = clock::now();
+    if (now < due()) return;
+    // So late a call means that this process was suspended, for which no peer is to blame.
+    if (now - due() > std::chrono::seconds(2)) {
+      begin_ = now;
+    } else {
+      tell(missing());
+    }
   }
   //! Call it if the operation has succeeded. After a failure, the error tells the rest.
   void end() const {

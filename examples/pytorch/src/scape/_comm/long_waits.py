@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from .notices import log
 
-LONG_SECONDS, POLL_SECONDS = 10.0, 0.5
+LONG_SECONDS, POLL_SECONDS, SUSPENDED_SECONDS = 10.0, 0.5, 2.0
 
 _lock = threading.Lock()
 _waits: set[Wait] = set()
@@ -49,6 +49,10 @@ class Wait:
 
     def check(self) -> None:
         if self._awaited or (seconds := time.monotonic() - self._begin) < LONG_SECONDS:
+            return
+        # So late a call means that this process was suspended, for which no peer is to blame.
+        if seconds > LONG_SECONDS + SUSPENDED_SECONDS:
+            self._begin += seconds
             return
         try:
             self._rank, missing = self._ranks()

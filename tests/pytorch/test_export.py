@@ -54,7 +54,17 @@ def exported(folder, *arguments):
             "ab", {"recipe": "slow_links", "save_mean_residual": True}, marks=pytest.mark.slow
         ),
     ],
-    ids=["recipe", "mixed", "nodes", "adaptive", "buckets", "fsdp2", "undelayed", "lossless", "mean"],
+    ids=[
+        "recipe",
+        "mixed",
+        "nodes",
+        "adaptive",
+        "buckets",
+        "fsdp2",
+        "undelayed",
+        "lossless",
+        "mean",
+    ],
 )
 def test_it_writes_the_delivered_weights(ranks, tmp_path, sites, options):
     expected = ranks(len(sites), save_at, tmp_path, [6], sites, options)[0]

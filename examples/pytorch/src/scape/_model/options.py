@@ -229,7 +229,7 @@ def checked_densities(options: Mapping[str, Any]) -> dict[str, Any]:
     least, most, given = options["least_density"], options["density"], options["densities"]
     if isinstance(least, bool) or not isinstance(least, Real):
         raise TypeError(f"least_density is {least!r}, expected a number")
-    entries = [*given] if isinstance(given, Iterable) else [None]
+    entries: list[Any] = [*given] if isinstance(given, Iterable) else [None]
     if not all(isinstance(entry, Real) for entry in entries):
         raise TypeError('densities is no list of numbers; collect report()["next_density"]')
     low, densities = float(least), (*map(float, entries),)

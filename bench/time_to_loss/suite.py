@@ -28,7 +28,7 @@ RUNS = {
     FAST: [
         DDP,
         f"{MULOCO} overlap=1 steps=1000 {SEED}",
-        f"{SCAPE} {ADAPTIVE} lr=6e-3 steps=720",
+        f"{SCAPE} {ADAPTIVE} lr=6e-3 steps=800",
         AS_IN_README,
         f"{DILOCO} overlap=1 steps=2000 {SEED}",
         f"{SPARSELOCO} steps=1600 {SEED}",
@@ -37,7 +37,7 @@ RUNS = {
         DDP,
         f"{MULOCO} overlap=8 steps=1300 {SEED}",
         f"{SPARSELOCO} steps=1600 {SEED}",
-        f"{SCAPE} {ADAPTIVE} lr=6e-3 steps=760",
+        f"{SCAPE} {ADAPTIVE} lr=6e-3 steps=900",
         f"{SCAPE} {RECOMMENDED_SLOW_LINK} lr=1.2e-2 steps=900",
         f"{DILOCO} overlap=8 steps=2400 {SEED}",
         AS_IN_README,

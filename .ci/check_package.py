@@ -24,8 +24,9 @@ from typing import Literal, NamedTuple
 # Lowest first, by the name after "scape.". "" is the package's own __init__.py.
 LAYERS = (
     *("_version", "_cpu_check", "_core", "_torch", "_comm", "_model", "_engine", "_watch", "_step"),
-    *("_state", "_regroup", "_optimizer", "optimizer", "amp", "_check", "check", "_frameworks"),
-    *("_checkpoints", "checkpoints", "export", "_compare", "_launch", "run", "integrations", ""),
+    *("_state", "_regroup", "_optimizer", "optimizer", "options", "amp", "_check", "check"),
+    *("_frameworks", "_checkpoints", "checkpoints", "export", "_compare", "_launch", "run"),
+    *("integrations", ""),
 )
 # Integrations that may import another.
 BUILT_ON = (("trainer", "accelerate"), ("torchtitan", "torchft"))

@@ -88,7 +88,7 @@ def forward(batches: Iterator[dict[str, torch.Tensor]], model: Any) -> tuple[tor
     return losses, partial(language_model_loss, batch["loss_mask"])
 
 
-def train(folder: Path, options: dict[str, Any] | None, flags: list[str]) -> None:
+def train(folder: Path, options: Any, flags: list[str]) -> None:
     if options is not None:
         options["optimizer_class"] = OPTIMIZERS[options.pop("optimizer")]
         training.get_megatron_optimizer = partial(get_megatron_optimizer, scape=options)

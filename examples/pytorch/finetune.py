@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 from pathlib import Path
+from typing import Any
 
 import torch
 import transformers
@@ -111,7 +112,7 @@ def main() -> None:
     else:
         # Without further options, Trainer has the recommended recipe.
         flags = {"density": args.density, "damping": args.damping, "delay": args.delay}
-        options = {name: value for name, value in flags.items() if value is not None}
+        options: Any = {name: value for name, value in flags.items() if value is not None}
         trainer = Trainer(**setup, scape=options)
 
     before = trainer.evaluate()["eval_loss"]

@@ -113,7 +113,7 @@ def build_optimizer(args: argparse.Namespace, model: DistributedDataParallel) ->
     if args.dense:
         return megatron.get_megatron_optimizer(config, [model])
     flags = {"density": args.density, "damping": args.damping, "delay": args.delay}
-    options = {name: value for name, value in flags.items() if value is not None}
+    options: Any = {name: value for name, value in flags.items() if value is not None}
     if args.recipe != "none":
         options["recipe"] = args.recipe
     else:

@@ -13,16 +13,18 @@
 See docs/guide.md in the repository.
 """
 
+from ._version import __version__ as __version__  # first, since a mixed installation may not import
 from . import _cpu_check  # noqa: F401 (the check must precede _core)
 from ._checkpoints.folder import CheckpointError
 from ._comm.communicator import PeerError
 from ._compare.compare import compare
 from ._compare.comparison import Comparison, Curves
+from ._model.recipe import Recipe
 from ._state.migrations import LoadPlanner
-from ._version import __version__ as __version__
 from .amp import GradScaler
 from .checkpoints import Checkpoints
 from .optimizer import SparseAdamS, SparseAdamW
+from .options import Options
 
 __all__ = [
     "CheckpointError",
@@ -31,7 +33,9 @@ __all__ = [
     "Curves",
     "GradScaler",
     "LoadPlanner",
+    "Options",
     "PeerError",
+    "Recipe",
     "SparseAdamS",
     "SparseAdamW",
     "compare",

@@ -16,7 +16,7 @@ from ._model.options import TORCH_FLAGS, not_given
 from ._model.parameters import hidden_gradients, local
 from ._model.plain_sharding import ByGroup, PlainSharding
 from ._model.rank_local import RankLocal
-from ._model.recipe import describe, fit_to_groups, options_of
+from ._model.recipe import Recipe, describe, fit_to_groups, options_of
 from ._model.selection import Entry, entries_of
 from ._optimizer import delivery, recipe_parts
 from ._optimizer.averaging import add_second_optimizer
@@ -209,7 +209,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         eps: float = 1e-8,
         weight_decay: float = 0.01,
         *,
-        recipe: str | None = None,
+        recipe: Recipe | None = None,
         density: float = not_given(0.1),
         ramp_steps: int | None = None,
         ramp_power: float = not_given(1.0),
@@ -293,18 +293,26 @@ class SparseOptimizer(torch.optim.Optimizer):
         return self._training.replica
 
     @classmethod
-    def from_optimizer(cls: type[Self], optimizer: torch.optim.AdamW, **options: Any) -> Self:
+    def from_optimizer(
+        cls: type[Self],
+        optimizer: torch.optim.AdamW,
+        *,
+        recipe: Recipe | None = None,
+        **options: Any,
+    ) -> Self:
         """Takes the place of a torch.optim.AdamW, also in the middle of a run. Every rank calls it.
 
         Both then share `param_groups`, so schedulers keep working. The moments move here and leave
-        `optimizer` empty; it refuses to step until it has loaded a state. `options` are the keyword
-        arguments of this class.
+        `optimizer` empty; it refuses to step until it has loaded a state. `recipe` and `options` are
+        the keyword arguments of this class.
         """
         if not isinstance(optimizer, torch.optim.AdamW):
             raise TypeError(f"scape: expected a torch.optim.AdamW, got {type(optimizer).__name__}")
         names = ("lr", "betas", "eps", "weight_decay")
         if given := [name for name in (*names, *TORCH_FLAGS) if name in options]:
             raise TypeError(f"scape: {given[0]} comes from the optimizer's groups; set it there")
+        if recipe is not None:
+            options["recipe"] = recipe
         lr, betas, eps, weight_decay = (optimizer.defaults[name] for name in names)
         self = cls(optimizer.param_groups, lr, (*map(float, betas),), eps, weight_decay, **options)
         self.param_groups = optimizer.param_groups

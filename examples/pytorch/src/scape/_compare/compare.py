@@ -4,12 +4,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 from torch import nn
 
+from ..options import Options
 from .comparison import Comparison, Curves
 from .job import METHODS, Job, device_of
 from .processes import Ranks, running
@@ -29,7 +30,7 @@ def compare(
     schedule: Callable[[torch.optim.Optimizer], torch.optim.lr_scheduler.LRScheduler] | None = None,
     max_grad_norm: float | None = None,
     before_step: Callable[[int, nn.Module, torch.optim.Optimizer], object] | None = None,
-    options: Mapping[str, Any] | None = None,
+    options: Options | None = None,
     seeds: int = 3,
     ranks: int = 2,
     evaluations: int = 10,

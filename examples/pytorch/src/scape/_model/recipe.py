@@ -13,12 +13,15 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch.distributed as dist
 
 from .. import _core
 from .options import Choices, NotGiven, Options
+
+# The names of the recipes, for type checkers.
+Recipe = Literal["recommended", "slow_links", "adaptive"]
 
 # Each part that a recipe may leave off, with its value in Options then.
 _OFF: dict[str, Any] = {

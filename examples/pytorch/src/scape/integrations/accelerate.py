@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import shutil
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NoReturn
@@ -21,6 +21,7 @@ from torch.distributed.algorithms.join import Join
 from .. import _frameworks
 from .._frameworks import Entry, RankLocal, expect_in_memory, own_tensors, patterns_of, rank_files
 from ..optimizer import SparseOptimizer
+from ..options import Options
 from ._shared import untrained_models
 from ._shared.conversion import Conversion, follow_run_length, repoint
 from ._shared.prepared_optimizer import PreparedOptimizer
@@ -48,7 +49,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     gradient_accumulation_steps: int
 
-    def __init__(self, *args: Any, scape: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, scape: Options | None = None, **kwargs: Any) -> None:
         conversion = Conversion(scape)
         for name in ("deepspeed_plugin", "deepspeed_plugins", "fsdp_plugin", "megatron_lm_plugin"):
             if kwargs.get(name) is not None:

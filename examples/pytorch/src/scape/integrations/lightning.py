@@ -6,7 +6,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from typing import Any, Callable
+from datetime import timedelta
+from typing import Any, Callable, TypedDict
 
 import torch
 from lightning.pytorch import Trainer
@@ -14,11 +15,13 @@ from lightning.pytorch.callbacks import StochasticWeightAveraging, ThroughputMon
 from lightning.pytorch.core.optimizer import _MockOptimizer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.model_helpers import is_overridden
+from typing_extensions import Unpack
 
 from .. import _frameworks
 from .._frameworks import RankLocal, own_tensors, rank_files, restore_rank_local, warn_of_rank_0
 from .._torch.internals import DDP_LIST
 from ..optimizer import SparseOptimizer
+from ..options import Options
 from ._shared.clipping import DeferredClipping
 from ._shared.conversion import Conversion, follow_run_length, repoint, share_loss_scale
 from ._shared.device_waits import warn_of_device_wait
@@ -27,16 +30,22 @@ from ._shared.lightning_checkpoints import CheckpointingStrategy, unwrapped
 
 __all__ = ["ScapeStrategy"]
 
-STRATEGY_ARGUMENTS = (
-    "accelerator",
-    "parallel_devices",
-    "cluster_environment",
-    "checkpoint_io",
-    "precision_plugin",
-    "process_group_backend",
-    "timeout",
-    "start_method",
-)
+
+class LaunchArguments(TypedDict, total=False):
+    """The arguments that go to DDPStrategy."""
+
+    accelerator: Any
+    parallel_devices: list[torch.device] | None
+    cluster_environment: Any
+    checkpoint_io: Any
+    precision_plugin: Any
+    process_group_backend: str | None
+    timeout: timedelta | None
+    start_method: str
+
+
+class StrategyOptions(Options, LaunchArguments):
+    """All arguments of ScapeStrategy."""
 
 
 class ScapeStrategy(CheckpointingStrategy):
@@ -56,9 +65,10 @@ class ScapeStrategy(CheckpointingStrategy):
     strategy_name = "scape"
     optimizers: list[Any]
 
-    def __init__(self, **options: Any) -> None:
-        launch = {name: options.pop(name) for name in STRATEGY_ARGUMENTS if name in options}
-        self._conversion = Conversion(options)
+    def __init__(self, **options: Unpack[StrategyOptions]) -> None:
+        own: dict[str, Any] = {**options}
+        launch = {name: own.pop(name) for name in LaunchArguments.__annotations__ if name in own}
+        self._conversion = Conversion(own)
         self._clippings: dict[SparseOptimizer, DeferredClipping] = {}
         # The optimizers that this strategy created from AdamWs, not those that the script built.
         self._converted: list[SparseOptimizer] = []

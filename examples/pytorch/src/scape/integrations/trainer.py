@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ from transformers.utils import check_torch_load_is_safe
 
 from .. import _frameworks
 from .._frameworks import rank_files, restore_rank_local, warn_of_rank_0
+from ..options import Options
 from ._shared.conversion import Conversion, repoint
 from ._shared.device_waits import is_frequent, warn_of_device_wait
 from ._shared.freed_gradients import refusing_gradients
@@ -55,7 +55,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             holds the optimizer's state, in place of one per rank.
     """
 
-    def __init__(self, *args: Any, scape: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, scape: Options | None = None, **kwargs: Any) -> None:
         self._conversion = Conversion(scape)
         self._new_folder: Path | None = None  # the folder that the running save creates, if any
         self._shown_step: int | None = None  # the last step whose weights were evaluated or saved

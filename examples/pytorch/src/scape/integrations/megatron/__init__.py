@@ -3,8 +3,7 @@
 
     from scape.integrations.megatron import get_megatron_optimizer
 
-    options = {"recipe": "recommended"}
-    optimizer = get_megatron_optimizer(config, chunks, scape=options)
+    optimizer = get_megatron_optimizer(config, chunks, scape={"recipe": "recommended"})
 
 See docs/pytorch/megatron.md in the repository.
 """

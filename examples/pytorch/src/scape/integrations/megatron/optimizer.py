@@ -17,6 +17,7 @@ from ... import _frameworks
 from ..._frameworks import expect_agreement
 from ..._torch import internals
 from ...optimizer import SparseOptimizer
+from ...options import Options as GivenOptions
 from .._shared.device_waits import warn_of_device_wait
 from .._shared.pretraining import Options
 from ._device_waits import device_waits
@@ -34,7 +35,7 @@ def get_megatron_optimizer(
     dump_param_to_param_group_map: str | None = None,
     param_group_process_group: torch.distributed.ProcessGroup | None = None,
     *,
-    scape: Mapping[str, Any] | None = None,
+    scape: GivenOptions | None = None,
 ) -> MegatronOptimizer:
     """Replaces megatron.core.optimizer.get_megatron_optimizer, and takes the same arguments. Every
     rank calls it. Afterwards the model chunks no longer reduce their gradients between replicas.

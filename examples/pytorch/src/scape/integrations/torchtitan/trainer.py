@@ -11,6 +11,7 @@ from typing import Any
 
 import torchtitan.trainer
 
+from ...options import Options
 from .engine import Engine
 
 
@@ -25,11 +26,11 @@ class Trainer(torchtitan.trainer.Trainer):  # type: ignore[misc]
         `optimizer_class`, `save_adamw_state` and `membership`. Without `recipe`, `damping`,
         `ramp_steps` and `delay`, a sparse run gets the recommended recipe."""
 
-        scape: dict[str, Any] = field(default_factory=dict)
+        scape: Options = field(default_factory=Options)
 
         @classmethod
         def from_config(
-            cls, config: torchtitan.trainer.Trainer.Config, *, scape: dict[str, Any] | None = None
+            cls, config: torchtitan.trainer.Trainer.Config, *, scape: Options | None = None
         ) -> Trainer.Config:
             """Adds scape's options to a plain torchtitan config. The result is a shallow copy."""
             if type(config) is not torchtitan.trainer.Trainer.Config:

@@ -9,6 +9,7 @@
 #   sh cmake/bootstrap.sh gpu-test     run the CUDA, NCCL and PyTorch tests, write scape-gpu/gpu-test.txt
 #   sh cmake/bootstrap.sh gpu-bench    run their benchmarks, write scape-gpu/gpu-bench.txt
 #   sh cmake/bootstrap.sh docs    build the documentation site, always in build/docs/site
+#   sh cmake/bootstrap.sh dist    build and check the PyTorch package's sdist and manylinux wheel, in dist
 #   sh cmake/bootstrap.sh install <package>...    only install Debian packages
 #
 # On Debian and Ubuntu, as root or with passwordless sudo, missing packages are installed first.
@@ -146,6 +147,29 @@ docs() {
   say "its search needs a server: python3 -m http.server -b 127.0.0.1 -d '$work/site'"
 }
 
+dist() {
+  work=$source/build/dist out=${SCAPE_OUT:-dist}
+  # shellcheck disable=SC2086
+  install_packages $build_tools python3-dev python3-venv
+  say "installing the packaging tools into $work/env"
+  "${SCAPE_PYTHON:-python3}" -m venv --clear "$work/env" || fail "could not create $work/env"
+  PATH=$work/env/bin:$PATH # auditwheel runs patchelf
+  pip install --quiet --disable-pip-version-check --no-compile auditwheel build patchelf twine ||
+    fail 'pip could not install the packaging tools'
+  say 'building the sdist, and from it the wheel'
+  rm -rf "$work/built" "$work/checked"
+  CMAKE_ARGS="-DSCAPE_CUDA=ON -DSCAPE_ALL_GPUS=ON ${SCAPE_CMAKE_OPTIONS:-}" \
+    python -m build --outdir "$work/built" "$source/examples/pytorch" ||
+    fail 'the build failed; without the CUDA Toolkit, set SCAPE_CMAKE_OPTIONS=-DSCAPE_CUDA=OFF'
+  auditwheel repair --wheel-dir "$work/checked" "$work"/built/*.whl ||
+    fail 'the wheel fits no manylinux tag'
+  mv "$work"/built/*.tar.gz "$work/checked"
+  twine check --strict "$work"/checked/* || fail 'an index would refuse these files'
+  mkdir -p "$out"
+  cp "$work"/checked/* "$out"
+  for file in "$work"/checked/*; do say "done: $out/${file##*/}"; done
+}
+
 source=$(CDPATH='' cd -- "$(dirname -- "$0")/.." && pwd -P)
 jobs=${SCAPE_JOBS:-$(nproc 2>/dev/null || echo 2)}
 # With transparent huge pages, the compiler spends less time on page faults.
@@ -162,6 +186,7 @@ case $#:${1:-} in
   1:test-all) run_tests ON ;;
   1:gpu-test | 1:gpu-bench) . "$source/cmake/gpu.sh" && gpu_command "$1" ;;
   1:docs) docs ;;
+  1:dist) dist ;;
   *:install) shift && install_packages "$@" ;;
-  *) fail 'usage: sh cmake/bootstrap.sh demo|test|test-all|gpu-test|gpu-bench|docs' ;;
+  *) fail 'usage: sh cmake/bootstrap.sh demo|test|test-all|gpu-test|gpu-bench|docs|dist' ;;
 esac

@@ -224,7 +224,7 @@ prepare_pytorch() {
     runtime=Shared
     unset LD_BIND_NOW # torch names functions that the emulator lacks
   fi
-  install_python 'scikit-build-core>=0.10' 'nanobind>=2.0' "$@"
+  install_python 'scikit-build-core>=0.11' 'nanobind>=2.0' "$@"
   count_torch_gpus
   say "building the PyTorch package for $architectures, the first time for minutes"
   # Without isolation and with a folder for each toolkit, the next command reuses this build.

@@ -24,7 +24,9 @@ nanobind_add_module(_core STABLE_ABI NB_STATIC cpp/module.cpp cpp/reshard.cpp)
 target_compile_features(_core PRIVATE cxx_std_20)
 target_include_directories(_core PRIVATE include)
 target_compile_definitions(_core PRIVATE SCAPE_CUDA=$<BOOL:${SCAPE_CUDA}>)
-if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+if(CMAKE_BUILD_TYPE STREQUAL "Debug")
+  message(STATUS "Building the extension without optimization")
+elseif(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
   # The loop optimizations of -O3 without its inlining, which mostly copies cold code.
   target_compile_options(_core PRIVATE -O2 -fvect-cost-model=dynamic -fpeel-loops -funswitch-loops)
   target_compile_options(_core PRIVATE --param=ggc-min-heapsize=1000000)  # KiB before GCC collects

@@ -265,7 +265,7 @@ def lint_python(files: list[str]) -> bool:
     tools = install_python_tools()
     ruff = ["--no-cache", "--quiet", "--config=.ci/ruff.toml"]
     mypy = ["--strict", "--follow-imports=silent", "--ignore-missing-imports"]
-    typed = [file for file in modules if not file.startswith("tests/")]
+    typed = [file for file in modules if not re.match("tests/|cmake/conan/test_package/", file)]
     results = [
         passes([f"{tools}/ruff", "check", *ruff], modules),
         passes([f"{tools}/ruff", "format", "--diff", *ruff], modules),

@@ -73,6 +73,29 @@ package() {
   done
 }
 
+# Trains with the packages of Conan and vcpkg. Neither tool asks a server for anything.
+package_extras() {
+  local work=$PWD/build/package_managers
+  rm -rf "$work"
+  python3 -m venv "$work/env"
+  "$work/env/bin/pip" install --quiet --disable-pip-version-check --no-compile conan
+  local -x CONAN_HOME=$work/conan CXXFLAGS=-Og
+  "$work/env/bin/conan" profile detect
+  "$work/env/bin/conan" create cmake/conan --no-remote -s compiler.cppstd=20 -s build_type=Debug \
+    -c "tools.cmake.cmake_layout:test_folder=$work/test_package"
+
+  command -v micromamba >/dev/null || { skip 'needs micromamba to install vcpkg' && return; }
+  sh cmake/bootstrap.sh install curl zip unzip
+  micromamba create --quiet --yes --prefix "$work/vcpkg" --override-channels --channel conda-forge vcpkg
+  local -x VCPKG_ROOT=$work/vcpkg/share/vcpkg VCPKG_DISABLE_METRICS=1 VCPKG_FORCE_SYSTEM_BINARIES=1
+  "$work/vcpkg/bin/vcpkg" install scape --overlay-ports=cmake/vcpkg --binarysource=clear \
+    --x-asset-sources=x-block-origin --enforce-port-checks
+  cmake -S cmake/conan/test_package -B "$work/build" -G Ninja \
+    --toolchain "$VCPKG_ROOT/scripts/buildsystems/vcpkg.cmake"
+  cmake --build "$work/build"
+  run_tests package_managers/build
+}
+
 format() {
   git ls-files --cached --others --exclude-standard '*.[ch]pp' '*.cuh' '*.cu' '*.[ch]' |
     xargs clang-format --dry-run -Werror
@@ -99,6 +122,13 @@ lint_tools() {
 lint() {
   python3 .ci/lint_self_test.py
   python3 -u .ci/lint.py --jobs "$jobs"
+}
+
+# mypy finds the mistakes in a user's script. On PYTHONPATH, the package counts as installed.
+lint_types() {
+  lint_tools
+  PYTHONPATH=examples/pytorch/src build/lint/env/bin/mypy --strict --ignore-missing-imports \
+    --cache-dir=build/lint/mypy_user tests/consumer/typed_script.py
 }
 
 lint_changed() { changed_paths | python3 -u .ci/lint.py --jobs "$jobs" --changed; }

@@ -26,6 +26,7 @@ layers               0/1      5
 schedule             0/1      3
 tidy                 0/6     80  include/
 package              1/6     30  cmake/@(Doxyfile|doxygen|scape|Scape@(Install|Archives|ApiDocs))
+package_extras       2/24   100  cmake/@(conan|vcpkg)/
 site                 3/4     70  cmake/@(site/|Doxyfile|doxygen|ScapeApiDocs) docs/ README.md
 tests_extras         17/24 2070  tests/consumer/ tests/optim/test_rotated \
                                  tests/examples/ tests/fixtures/*/rotated \
@@ -58,7 +59,7 @@ megatron_extras      14/24  630
 torchft_extras       23/24  230
 torchtitan_extras    9/24  1620
 oldest_torch         18/24  520
-wheel_extras         10/24  320
+wheel_extras         19/24  450  examples/pytorch/@(DESCRIPTION|pyproject)
 convergence          6/24   320  tests/convergence/
 convergence_extras   11/24  400  tests/convergence/test_@(convergence_command|time_to_loss)
 step_timer           1/24   140  tests/step_cli.sh
@@ -93,6 +94,7 @@ cuda_benchmarks      1/24   310
 cuda_headers         2/8     70
 cuda_headers_extras  20/24  540
 cuda_oldest          6/24   430  tests/oldest_cuda/
+lint_types           0/1      5
 lint_changed         0/1     30
 lint_slice           0/2    200
 lint                 never 1960  .clang-tidy

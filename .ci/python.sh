@@ -51,30 +51,43 @@ needs_suite() {
   done
 }
 
-# build_wheel <folder> <argument of build>...: from the source archive, as a release is built.
-build_wheel() {
-  rm -rf "$1"
-  CXXFLAGS=$(less_gc) "$env/bin/python" -m build --outdir "$1" examples/pytorch \
-    -Ccmake.define.CMAKE_CUDA_ARCHITECTURES=75-virtual "${@:2}"
-  "$env/bin/python" -m zipfile --list "$1"/*.whl | grep LICENSE
-}
-
 # For the tests on CPUs and under the emulator. Its kernels are optimized, since the emulator spends
 # most of its time in them.
 wheel() {
   needs_torch || return 0
-  build_wheel build/pytorch_wheel -Ccmake.define.CMAKE_CUDA_RUNTIME_LIBRARY=Shared \
-    -Ccmake.define.CMAKE_CUDA_FLAGS_RELEASE=-O0
+  rm -rf build/pytorch_wheel
+  CXXFLAGS=$(less_gc) "$env/bin/python" -m build --outdir build/pytorch_wheel examples/pytorch \
+    -Ccmake.define.CMAKE_CUDA_{ARCHITECTURES=75-virtual,RUNTIME_LIBRARY=Shared,FLAGS_RELEASE=-O0}
+  "$env/bin/python" -m zipfile --list build/pytorch_wheel/*.whl | grep LICENSE
+  "$env/bin/pip" uninstall --quiet --yes scape # An environment that was kept may have that name.
   "$env/bin/pip" install --no-deps --force-reinstall build/pytorch_wheel/*.whl
 }
 
-# With the static CUDA runtime, which is the default. It is only imported, also on an old CPU.
+# trains <new folder> <argument of pip install>...: runs the script of the package's description.
+trains() (
+  pip_install --no-deps --target "$@"
+  # shellcheck disable=SC2016 # a fence of Markdown
+  sed -n '/^```python/,/^```/{//!p}' examples/pytorch/DESCRIPTION.md >"$1/fit.py"
+  cd "$1" || exit
+  CUDA_VISIBLE_DEVICES='' PYTHONPATH=$PWD "$env/bin/python" -m scape.run --nproc-per-node=2 fit.py |
+    tee losses
+  grep -q '^step 200: loss 0\.0' losses
+)
+
+# A release's files and a git URL, without optimization. The wheel is built from the sdist, and has
+# the static CUDA runtime. It is also imported on an old CPU.
 wheel_extras() {
   needs_torch || return 0
-  local folder=build/static_wheel
-  build_wheel "$folder" '-Ccmake.define.CMAKE_CUDA_FLAGS_RELEASE=-O0 --Ofast-compile=max'
-  pip_install --no-deps --target "$folder/installed" "$folder"/*.whl
-  PYTHONPATH=$folder/installed "$env/bin/python" -c 'import scape._core'
+  local folder=$PWD/build/release cuda=-DSCAPE_CUDA=OFF
+  local -x SKBUILD_CMAKE_BUILD_TYPE=Debug CXXFLAGS
+  CXXFLAGS=$(less_gc)
+  if command -v nvcc >/dev/null; then cuda=-DCMAKE_CUDA_FLAGS_DEBUG=--Ofast-compile=max; fi
+  rm -rf "$folder"
+  CUDAARCHS=75-virtual SCAPE_CMAKE_OPTIONS="-DCMAKE_CXX_FLAGS_DEBUG=-O0 $cuda" SCAPE_OUT=$folder \
+    SCAPE_PYTHON=$env/bin/python sh cmake/bootstrap.sh dist
+  trains "$folder/installed" "$folder"/*manylinux*.whl
+  trains "$folder/cloned" "git+file://$PWD@$(git rev-parse HEAD)#subdirectory=examples/pytorch" \
+    --config-settings=cmake.define.{SCAPE_CUDA=OFF,CMAKE_CXX_FLAGS_DEBUG=-O0}
   if readelf --dynamic "$folder"/installed/scape/_core*.so | grep libcudart; then return 1; fi
   grep -qw avx2 /proc/cpuinfo || { skip 'needs AVX2 to check the import on an old CPU' && return; }
   sh cmake/bootstrap.sh install qemu-user
@@ -107,6 +120,7 @@ oldest_torch() {
   version=$(sed -n 's/^dependencies = .*"torch >=\([0-9.]*\)".*/\1/p' examples/pytorch/pyproject.toml)
   [ -x "$env/bin/pip" ] || "$python" -m venv "$env"
   pip_install "torch==${version:?}.*" numpy safetensors pytest # 5 GB, and Python 3.12 at most
+  "$env/bin/pip" uninstall --quiet --yes scape
   pip_install --no-deps --force-reinstall build/pytorch_wheel/*.whl
   SCAPE_TEST_TIMEOUT=600 on_cpus pytorch 'not slow'
 }

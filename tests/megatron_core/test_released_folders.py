@@ -17,6 +17,7 @@ RECOMMENDED = {"density": 0.1, "damping": 8, "delay": 1}
 # By step 61, momentum decays alike in 0.6.0 and later releases. 0.5.0 damped by another rule.
 # 0.8.0 had another bound on the boost, also in its update in flight.
 RUNS = {
+    "22f0ee2/megatron": ({"recipe": "recommended"}, 70, 0.02),
     "eb4fdb1/megatron": ({"recipe": "recommended"}, 70, 0.15),
     "d12e4ed/megatron": (RECOMMENDED, 12, 0.02),
     "ded3a56/megatron": (RECOMMENDED, 61, 0.02),

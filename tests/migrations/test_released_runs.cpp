@@ -377,13 +377,31 @@ problem square_matrix(int saved_at) {
   return p;
 }
 
-TEST_CASE("runs of eb4fdb1 resume: the recipe, while damping fades in and with the delay") {
+TEST_CASE("runs since eb4fdb1 resume: the recipe, while damping fades in and with the delay") {
   auto const recipe = [](std::string const& name) {
     return run{.name = name, .damping = 8, .delay = 1, .damped_ramp_steps = 64};
   };
+  check_runs(square_matrix(45), {.max_norm = 1}, {recipe("22f0ee2/cpp/warm-up")});
+  check_runs(square_matrix(93), {.max_norm = 1}, {recipe("22f0ee2/cpp/recommended")});
   check_runs(boosted(square_matrix(45), 0.85), {.max_norm = 1}, {recipe("eb4fdb1/cpp/warm-up")});
   check_runs(boosted(square_matrix(93), 0.85), {.max_norm = 1},
              {recipe("eb4fdb1/cpp/recommended")});
+}
+
+TEST_CASE("a run of 22f0ee2 resumes: the recipe adaptive, with a new density in each step") {
+  constexpr std::array levels{0.25, 0.125, 0.1875};
+  std::vector<double> densities(128);
+  for (std::size_t step = 0; step < densities.size(); ++step)
+    densities[step] = levels[step % levels.size()];
+  auto p = square_matrix(93);
+  p.other_masks.next = p.other_masks.later;  // With so few blocks, other shards matter at once.
+  check_runs(p, {.density = 0.25, .max_norm = 1, .least_density = 0.046875, .densities = densities},
+             {{.name = "22f0ee2/cpp/adaptive",
+               .format = wire::ternary,
+               .damping = 8,
+               .delay = 1,
+               .damped_ramp_steps = 16,
+               .shards = {.balance = 0.25, .block_length = 16}}});
 }
 
 TEST_CASE("runs of d12e4ed and ded3a56 resume: the recommended settings, in formats 18 and 14") {
@@ -393,7 +411,7 @@ TEST_CASE("runs of d12e4ed and ded3a56 resume: the recommended settings, in form
              {{.name = "ded3a56/cpp/recommended", .damping = 8, .delay = 1}});
 }
 
-TEST_CASE("runs since ded3a56 resume: other matrices, in formats 19 to 21 and 15 to 17") {
+TEST_CASE("runs since ded3a56 resume: other matrices, buckets, the mean residual and a lost rank") {
   auto const p = steady_drift(
       {{.name = "stack", .offset = 0, .length = 240, .columns = 12, .rows = 10},
        {.name = "transposed", .offset = 240, .length = 128, .columns = 8, .transposed = true},
@@ -410,7 +428,10 @@ TEST_CASE("runs since ded3a56 resume: other matrices, in formats 19 to 21 and 15
               {.name = "d12e4ed/cpp/mean", .damping = 2, .delay = 1},
               {.name = "d12e4ed/cpp/failed", .damping = 2}});
   check_runs(p, {.density = 0.25, .max_norm = 100},
-             {with_buckets("ded3a56/cpp/buckets"),
+             {with_buckets("22f0ee2/cpp/buckets"),
+              {.name = "22f0ee2/cpp/mean", .damping = 2, .delay = 1},
+              {.name = "22f0ee2/cpp/failed", .damping = 2},
+              with_buckets("ded3a56/cpp/buckets"),
               {.name = "ded3a56/cpp/mean", .damping = 2, .delay = 1},
               {.name = "ded3a56/cpp/failed", .damping = 2}});
 }

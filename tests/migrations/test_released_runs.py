@@ -67,9 +67,10 @@ RECIPE = replace(
     RECOMMENDED,
     options={"lr": 2e-3, "weight_decay": 0.1, "recipe": "recommended", "max_grad_norm": 1},
     saved_at=93,
-    same_masks=(0.85, 0.85, 0.85),
-    other_masks=(0.85, 0.85, 0.85),
 )
+BOOSTED_RECIPE = replace(RECIPE, same_masks=(0.85, 0.85, 0.85), other_masks=(0.85, 0.85, 0.85))
+# The density changes in each step, and does not depend on timing.
+ADAPTIVE = {"recipe": "adaptive", "densities": [0.25, 0.125, 0.1875] * 40}
 MATRICES = replace(
     RECOMMENDED,
     shapes={"transposed.weight": (12, 16), "conv": (8, 2, 3, 3), "experts": (2, 4, 33)},
@@ -111,8 +112,14 @@ BY_RANK = Problem(
 
 # Each row has the problem, the numbers of ranks that resume it (the release's first), and options.
 RUNS = {
-    "eb4fdb1/pytorch/recommended": (RECIPE, (2, 1), {}),
-    "eb4fdb1/pytorch/warm-up": (replace(RECIPE, saved_at=45), (2, 1), {}),
+    "22f0ee2/pytorch/recommended": (RECIPE, (2, 1), {}),
+    "22f0ee2/pytorch/warm-up": (replace(RECIPE, saved_at=45), (2, 1), {}),
+    "22f0ee2/pytorch/adaptive": (RECIPE, (2, 1), ADAPTIVE),
+    "22f0ee2/pytorch/buckets": (MATRICES, (2, 1), {**OVERLAP, "delay": 1}),
+    "22f0ee2/pytorch/mean": (MATRICES, (2, 1), {"save_mean_residual": True, "delay": 1}),
+    "22f0ee2/pytorch/failed": (MATRICES, (2, 1), {}),
+    "eb4fdb1/pytorch/recommended": (BOOSTED_RECIPE, (2, 1), {}),
+    "eb4fdb1/pytorch/warm-up": (replace(BOOSTED_RECIPE, saved_at=45), (2, 1), {}),
     "eb4fdb1/pytorch/buckets": (BOOSTED_MATRICES, (2, 1), {**OVERLAP, "delay": 1}),
     "eb4fdb1/pytorch/mean": (BOOSTED_MATRICES, (2, 1), {"save_mean_residual": True, "delay": 1}),
     "eb4fdb1/pytorch/failed": (BOOSTED_MATRICES, (2, 1), {}),
@@ -266,7 +273,7 @@ def expect_whole_state(job: Job, want: Record) -> None:
 
 def expect_same_run(job: Job, want: Record) -> None:
     got = job.go_on("next" in want)
-    delays = "delay" in job.options or job.problem is RECIPE
+    delays = "delay" in job.options or job.problem in (RECIPE, BOOSTED_RECIPE)
     assert np.array_equal(got["saved"], got["delivered"]) != delays
     if job.problem is LAYER:  # Its release recorded the moments of the first parameter only.
         got.update({key: got[key][: 16 * 31].reshape(16, 31) for key in ("exp_avg", "exp_avg_sq")})
@@ -340,3 +347,16 @@ def test_released_runs_resume(ranks, source):
     boosted = [name for name in names if name.startswith(("eb4fdb1", "d12e4ed"))]
     for count in 1, 2:
         ranks(count, expect_stored_bases, boosted, source)
+
+
+def resume_without_options(name: str) -> None:
+    job = Job(name, recipe=None, densities=())
+    job.load("consolidated.pt")
+    for setting in "density=0.25", "least_density=0.046875", "wire='ternary'", "block_length=16":
+        assert f" {setting}," in repr(job.optimizer)
+    job.train(range(job.problem.saved_at, job.problem.saved_at + LATER_STEPS))
+    assert 0.046875 <= job.optimizer.report()["next_density"] <= 0.25
+
+
+def test_an_adaptive_run_keeps_its_settings(ranks):
+    ranks(2, resume_without_options, "22f0ee2/pytorch/adaptive")

@@ -21,6 +21,7 @@ RECOMMENDED = {"density": 0.1, "damping": 8, "delay": 1}
 # By step 61, momentum decays alike in 0.6.0 and later releases. 0.5.0 damped by another rule.
 # 0.7.0 and 0.8.0 had another bound on the boost.
 RUNS = {
+    "22f0ee2/torchtitan": ({"recipe": "recommended"}, 70, 0.02),
     "eb4fdb1/torchtitan": ({"recipe": "recommended"}, 70, 0.25),
     "d12e4ed/torchtitan": (RECOMMENDED, 12, 0.1),
     "ded3a56/torchtitan": (RECOMMENDED, 61, 0.02),

@@ -62,7 +62,7 @@ oldest_torch         18/24  520
 wheel_extras         19/24  450  examples/pytorch/@(DESCRIPTION|pyproject)
 convergence          6/24   320  tests/convergence/
 convergence_extras   11/24  400  tests/convergence/test_@(convergence_command|time_to_loss)
-step_timer           1/24   140  tests/step_cli.sh
+step_timer           1/24   290  tests/@(step|features)_cli.sh
 bench                5/8     60
 cost_model           7/24    60  tests/scaling_cli.sh
 bench_extras         6/24   270  tests/network_cli.sh

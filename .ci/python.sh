@@ -278,6 +278,10 @@ convergence_extras() { convergence_smoke train_gpt slow; }
 step_timer() {
   needs_suite frameworks || return 0
   pip_install -r bench/convergence/requirements.txt
-  sh cmake/bootstrap.sh install iperf3
+  sh cmake/bootstrap.sh install iperf3 g++ cmake ninja-build libgloo-dev
   sh tests/step_cli.sh "$env/bin/python"
+  CXXFLAGS=$(less_gc) cmake --preset bench -B build/features -G Ninja -DSCAPE_GLOO=ON \
+    -DSCAPE_REQUIRE_DEPENDENCIES=OFF -DCMAKE_CXX_FLAGS_RELEASE=-O0
+  cmake --build build/features --parallel "$jobs" --target features_cpp features_c
+  sh tests/features_cli.sh "$env/bin/python" "$PWD/build/features/bench/features"
 }

@@ -62,7 +62,7 @@ cuda_benchmarks     bench/@(primitives/cuda|step/nccl)/
 cost_model          bench/scaling/
 convergence         bench/@(convergence|ladder|rotation)/
 convergence_extras  bench/time_to_loss/ bench/convergence/train_gpt
-step_timer          bench/@(__init__|exchange/|hooks/|step/*.py)
+step_timer          bench/@(__init__|exchange/|features/|hooks/|step/*.py)
 frameworks_extras   bench/paci/
 # No test runs these benchmarks, so they are only linted.
 lint_changed        bench/@(check|finetune|schedules|waits).py bench/checkpoint/*.py

@@ -37,6 +37,13 @@ def test_values_keep_their_types():
         plain.encode([mlp])
 
 
+def test_a_message_without_tensors_is_only_text():
+    for value in *VALUES[:3], *VALUES[4:], "PK":
+        message = plain.encode(value)
+        json.loads(message)
+        assert repr(plain.decode(message)) == repr(value)
+
+
 @pytest.mark.parametrize(
     "node",
     [

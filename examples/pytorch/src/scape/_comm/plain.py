@@ -2,7 +2,8 @@
 """Serializes values for other ranks, so that reading them cannot run code.
 
 A value becomes a JSON tree and a list of tensors. torch.save writes both, and torch.load reads them
-with weights_only. A node of the tree is a JSON scalar, or a list of a tag and that type's fields.
+with weights_only. A message without tensors is only the JSON text, which is far quicker to read.
+A node of the tree is a JSON scalar, or a list of a tag and that type's fields.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import torch
 
 MOST_GATHERED_BYTES = 1 << 30  # This limits the messages of all ranks in one all-gather.
 
+_ARCHIVE_START = b"PK"  # torch.save writes a ZIP file, and no JSON text begins so.
 _ATOMS = {type(None), bool, int, float, str}
 _SEQUENCES: dict[str, Any] = {k.__name__: k for k in (list, tuple, set, frozenset, torch.Size)}
 _MAPPINGS: dict[str, Any] = {k.__name__: k for k in (dict, OrderedDict, Counter)}
@@ -193,7 +195,8 @@ def load_tensors(data: Any, map_location: Any = "cpu") -> Any:
 def unpack(data: Any, map_location: Any = "cpu") -> tuple[Any, list[torch.Tensor]]:
     """Returns the tree and the tensors of a message. Raises ValueError if it is malformed."""
     try:
-        text, tensors = load_tensors(data, map_location)
+        is_archive = bytes(data[: len(_ARCHIVE_START)]) == _ARCHIVE_START
+        text, tensors = load_tensors(data, map_location) if is_archive else (str(data, "ascii"), [])
         if not all(type(tensor) is torch.Tensor for tensor in tensors):
             raise TypeError("it has other objects among its tensors")
         return json.loads(text), tensors
@@ -213,7 +216,8 @@ def encode(value: object) -> bytearray:
     are decoded on the CPU.
     """
     tree = (encoder := Encoder()).encode(value)
-    return save_tensors((json.dumps(tree, separators=(",", ":")), encoder.tensors))
+    text = json.dumps(tree, separators=(",", ":"))
+    return save_tensors((text, encoder.tensors)) if encoder.tensors else bytearray(text, "ascii")
 
 
 def decode(message: bytes | bytearray) -> Any:

@@ -135,8 +135,10 @@ def test_long_transfers_show_their_progress(ranks):
     assert "receiving frozen weights and buffers: 13 MB of 13 MB at" in second
 
 
-def test_hashes_tell_similar_tensors_apart(monkeypatch):
-    monkeypatch.setattr(hashes, "HOST_BYTES", 64)
+@pytest.mark.parametrize("method", ["_hash_on_host", "_hash_on_device"])
+def test_hashes_tell_similar_tensors_apart(monkeypatch, method):
+    monkeypatch.setattr(hashes, "_hash_on_host", getattr(hashes, method))
+    monkeypatch.setattr(hashes, "DEVICE_BYTES", 64)
     x, cpu = torch.arange(64.0), torch.device("cpu")
     similar = [x, -x, x.roll(2), x.roll(16), x.flip(0), x * 0, x * -0.0]
     similar += [x.view(torch.int32) ^ (x == i).int() << bit for i in range(64) for bit in (0, 31)]

@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """Hashes tensors on their own device, so that a broadcast can skip those that are already equal.
 
-A linear checksum would miss weights that are permuted or negated. So each word is mixed with its
-position by SplitMix64's finalizer before the sum.
+A linear checksum would miss weights that are permuted or negated. So on a GPU, each word is mixed
+with its position by SplitMix64's finalizer before the sum. The host has XXH64, which is much faster
+than those operations of torch.
 """
 
 from __future__ import annotations
@@ -11,14 +12,22 @@ from collections.abc import Sequence
 
 import torch
 
-HOST_BYTES, DEVICE_BYTES = 1 << 18, 1 << 24  # bytes hashed at a time, on a CPU and on a GPU
+from .. import _core
+
+DEVICE_BYTES = 1 << 24  # A GPU hashes this many at a time.
 _STRIDE = 0x9E3779B97F4A7C15 - (1 << 64)
 _ROUNDS = (30, 0xBF58476D1CE4E5B9 - (1 << 64)), (27, 0x94D049BB133111EB - (1 << 64)), (31, 1)
 
 
-def _hash(tensor: torch.Tensor) -> torch.Tensor:
+def _hash_on_host(tensor: torch.Tensor) -> torch.Tensor:
+    flat = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    data = flat.as_strided([flat.numel()], [1]).view(torch.uint8).numpy()
+    return torch.tensor(sum(_core.hash_blocks(data, len(data) + 1)) - (1 << 63), device="cpu")
+
+
+def _hash_on_device(tensor: torch.Tensor) -> torch.Tensor:
     total, first = torch.zeros((), dtype=torch.int64, device=tensor.device), 1
-    length = (DEVICE_BYTES if tensor.is_cuda else HOST_BYTES) // tensor.element_size()
+    length = DEVICE_BYTES // tensor.element_size()
     for piece in tensor.detach().flatten().split(length):
         words = total.new_zeros(-(-piece.nbytes // 8))
         words.view(piece.dtype)[: len(piece)] = piece
@@ -33,6 +42,7 @@ def _hash(tensor: torch.Tensor) -> torch.Tensor:
 
 def hashes_of(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int]:
     """Returns a 64-bit hash of each dense tensor's contents, which does not depend on its
-    strides.
+    strides, but on the kind of its device.
     """
-    return list(torch.stack([_hash(tensor).to(device) for tensor in tensors]).tolist())
+    every = (_hash_on_host(t) if t.is_cpu else _hash_on_device(t) for t in tensors)
+    return list(torch.stack([each.to(device) for each in every]).tolist())

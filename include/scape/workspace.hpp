@@ -16,6 +16,7 @@
 #include <string_view>
 
 #include <scape/detail/base/held_memory.hpp>
+#include <scape/detail/base/huge_pages.hpp>
 #include <scape/error.hpp>
 
 namespace scape {
@@ -120,6 +121,7 @@ class host_buffer {
                   ::operator new (bytes == 0 ? 1 : bytes, std::align_val_t{workspace_alignment})),
               release{bytes}),
         guard_(this->bytes()) {
+    detail::prefer_huge_pages(data_.get(), bytes);
     std::memset(data_.get(), 0, bytes);
   }
   [[nodiscard]] std::span<std::byte> bytes() const noexcept {

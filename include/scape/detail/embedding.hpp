@@ -19,6 +19,7 @@
 
 #include <scape/detail/base/density_control.hpp>
 #include <scape/detail/base/division.hpp>
+#include <scape/detail/base/huge_pages.hpp>
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
 #include <scape/detail/checkpoint/residual_mean.hpp>

@@ -14,6 +14,7 @@
 #include <vector>
 
 #include <scape/detail/arithmetic/mask_ranges.hpp>
+#include <scape/detail/base/huge_pages.hpp>
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/geometry/buckets.hpp>
 #include <scape/float16.hpp>
@@ -85,7 +86,7 @@ class staged_state {
       } else {
         bool const wide = several_terms && section.kind == spread::summed;
         auto const size = elements * (wide ? sizeof(float) : section.element);
-        if (!in_place || size != section.bytes.size()) own.resize(size);
+        if (!in_place || size != section.bytes.size()) resize_in_huge_pages(own, size);
       }
     }
   }

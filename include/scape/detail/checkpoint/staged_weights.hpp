@@ -12,6 +12,7 @@
 #include <vector>
 
 #include <scape/concepts.hpp>
+#include <scape/detail/base/huge_pages.hpp>
 #include <scape/detail/base/tensor_view.hpp>
 #include <scape/detail/checkpoint/rank_file.hpp>
 #include <scape/detail/comm/gather_values.hpp>
@@ -28,8 +29,9 @@ class staged_weights {
   staged_weights(geometry const& to, int replica)
       : all_(to.runs),
         slice_((to.size() + to.ranks - 1) / to.ranks),
-        own_(runs_within(all_, {replica * slice_, (replica + 1) * slice_})),
-        values_(static_cast<std::size_t>(slice_)) {}
+        own_(runs_within(all_, {replica * slice_, (replica + 1) * slice_})) {
+    resize_in_huge_pages(values_, static_cast<std::size_t>(slice_));
+  }
 
   //! The ranges of the model that this replica's slice covers, and the buffer for their values.
   [[nodiscard]] run_list const& runs() const noexcept { return own_; }
@@ -59,10 +61,11 @@ class staged_weights {
 
  private:
   //! Returns how many elements each replica sends per all-gather round. To limit temporary memory,
-  //! a round gathers about 1/32 of the weights, up to 16 MiB.
+  //! a round gathers about 1/32 of the weights, up to 16 MiB. But each round costs a trip and a
+  //! message to every peer, so a replica sends 32 KiB if that limit allows.
   [[nodiscard]] std::int64_t piece_for(int replicas) const noexcept {
-    constexpr std::int64_t rounds = 32, shortest = 256, longest_round = 1 << 22;
-    return std::max(std::min(slice_ / rounds, longest_round / replicas), shortest);
+    constexpr std::int64_t rounds = 32, shortest = 1 << 13, longest_round = 1 << 22;
+    return std::min(std::max(slice_ / rounds, shortest), longest_round / replicas + 1);
   }
 
   run_list all_;

@@ -162,6 +162,9 @@ struct state_placement {
   std::vector<std::int64_t> slice_begins = {};
   //! Whether a framework chooses the densities, because they must suit several optimizers.
   bool is_given_densities = false;
+  //! Whether the storage is all zeros. The optimizer then leaves its arrays untouched, so those
+  //! that are never used take no physical memory.
+  bool is_zeroed = false;
 };
 
 //! Returns one layout per bucket, for the elements of that bucket that `given.part` syncs.

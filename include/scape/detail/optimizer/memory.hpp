@@ -94,11 +94,13 @@ struct state_arrays {
 
   //! Gives all arrays but `state` their values before the first step.
   template <class Context>
-  void clear(caller op, layout const& l) const {
-    runtime<Context>::clear(op, {residual.data, residual.bytes(l.size())});
-    for (auto const floats : {m, v, rest})
-      runtime<Context>::clear(op, std::as_writable_bytes(floats));
-    runtime<Context>::clear(op, std::as_writable_bytes(age));
+  void clear(caller op, layout const& l, bool are_zero) const {
+    if (!are_zero) {
+      runtime<Context>::clear(op, {residual.data, residual.bytes(l.size())});
+      for (auto const floats : {m, v, rest})
+        runtime<Context>::clear(op, std::as_writable_bytes(floats));
+      runtime<Context>::clear(op, std::as_writable_bytes(age));
+    }
     auto const bits = trained_mask(l);
     runtime<Context>::copy(op, trained.data(), bits.data(), trained.size_bytes());
   }

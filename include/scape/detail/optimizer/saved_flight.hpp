@@ -13,6 +13,7 @@
 #include <span>
 #include <vector>
 
+#include <scape/detail/base/huge_pages.hpp>
 #include <scape/detail/checkpoint/in_flight.hpp>
 #include <scape/detail/host/reduce.hpp>
 #include <scape/detail/optimizer/state.hpp>
@@ -31,7 +32,7 @@ template <communicator C>
   if (skipped && !(s.intake && s.lossy)) return {};
   auto const taken = format == wire::float32 ? stored_flight::weights : stored_flight::changes;
   stored_flight result{skipped ? stored_flight::sums : taken};
-  result.words.resize(s.arrays.m.size());
+  resize_in_huge_pages(result.words, s.arrays.m.size());
   for (auto const& b : s.buckets) {
     auto const shard = b.flight.shards.only(s.rank()).unless(nullptr);
     if (shard.count(0) == 0) continue;

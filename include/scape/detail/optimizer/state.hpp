@@ -147,7 +147,7 @@ struct optimizer_state : optimizer_shape {
       if (ranks() > 1) static_cast<void>(comm->failure_flag());
     }
     if constexpr (stages_through_host<C>) comm->reserve_pinned(pinned_bytes<C>(*this, config));
-    arrays.clear<context_type>(who(), sharded());
+    arrays.clear<context_type>(who(), sharded(), within.is_zeroed);
     masks.clear(who());
     resume(who(), 0, 0);
   }

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 
 import torch
 
-from .. import _core
 from .._comm import plain
 from .._comm.communicator import digest
 from .._comm.hashes import hashes_of
 from .._comm.lifeline import job_ranks
+from .._comm.pages import host_copies
 from .._model.matrices import Layer
 from .._model.parameters import local
 from .._model.storage import expect_present
@@ -136,7 +136,7 @@ class Snapshot(plain.Encoder):
                 places.update({index: [number, i] for i, index in enumerate(indices)})
                 near = [holder for holder in holders if sites[holder] == sites[rank]]
                 if near[turn % len(near)] == rank:
-                    parts[number] = Part({"ranks": len(sites)}, [*map(self._copy, indices)])
+                    parts[number] = Part({"ranks": len(sites)}, self._copies(indices))
         own = [i for i in range(len(self.tensors)) if i not in places]
         places.update({index: [rank, i] for i, index in enumerate(own)})
         header = {
@@ -144,11 +144,11 @@ class Snapshot(plain.Encoder):
             **self._header,
             "tensors": [*map(places.get, sorted(places))],
         }
-        return {**parts, rank: Part(header, [*map(self._copy, own)])}
+        return {**parts, rank: Part(header, self._copies(own))}
 
-    def _copy(self, index: int) -> torch.Tensor:
-        tensor = self.tensors[index]
-        return tensor if index in self._records else tensor.to("cpu", copy=True)
+    def _copies(self, indices: Sequence[int]) -> list[torch.Tensor]:
+        copies = iter(host_copies([self.tensors[i] for i in indices if i not in self._records]))
+        return [self.tensors[i] if i in self._records else next(copies) for i in indices]
 
     def _content_of(self, tensor: torch.Tensor) -> str:
         """Returns an id that equal tensors of equal layout share."""
@@ -156,10 +156,7 @@ class Snapshot(plain.Encoder):
             packed = torch.empty_like(tensor, device="meta").stride()
             dense = tensor.detach().resolve_conj()
             flat = elements(dense if dense.stride() == packed else dense.clone())
-            if flat.is_cuda:
-                hashes = hashes_of([flat], flat.device)
-            else:
-                hashes = _core.hash_blocks(flat.view(torch.uint8).numpy(), flat.nbytes + 1)
+            hashes = hashes_of([flat], flat.device)
             content = digest((hashes, tensor.dtype, tensor.shape, packed)).hex()
             self._known[memory] = tensor, content  # The tensor keeps its address from reuse.
         return self._known[memory][1]

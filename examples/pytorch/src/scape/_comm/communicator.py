@@ -31,6 +31,7 @@ from .host.staging import Waiter as Waiter
 from .journal import Started
 from .lifeline import PeerError as PeerError
 from .lifeline import link_of
+from .pages import zero_bytes
 from .seals import Sealed, next_number, sealed_bytes
 from .transport import carrier
 from .waits import checks_waits, expect_working, wait_for
@@ -185,7 +186,7 @@ class Communicator:
     def allocate(self, size: int) -> int:
         self.allocate_extra(0)
         self.memory = self.memory.new_empty(0)  # frees an earlier allocation first
-        self.memory = self.memory.new_zeros(size)
+        self.memory = zero_bytes(size, self.memory.device)
         if self.memory.is_cuda:  # the caller fills it on another stream
             torch.cuda.synchronize(self.memory.device)
         return self.memory.data_ptr()
@@ -195,7 +196,7 @@ class Communicator:
         if self.extra.is_cuda and self.extra.numel():
             self.extra.record_stream(torch.cuda.current_stream(self.extra.device))
         self.extra = self.extra.new_empty(0)  # frees the last one first
-        self.extra = self.extra.new_zeros(size)
+        self.extra = zero_bytes(size, self.extra.device)
         return int(self.extra.data_ptr())
 
     def at(self, address: int, size: int) -> torch.Tensor:

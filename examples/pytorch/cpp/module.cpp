@@ -302,6 +302,7 @@ NB_MODULE(_core, m) {
             return unlocked([&] { return self.read(view(state), stream); });
           },
           "state"_a, "stream"_a, nb::keep_alive<0, 1>())
+      .def("read_only_flight", &optimizer::read_only_flight)
       .def_prop_ro("failed", &optimizer::failed)
       .def("interrupt", &optimizer::interrupt)
       .def(

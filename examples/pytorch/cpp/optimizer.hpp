@@ -148,6 +148,8 @@ class optimizer {
   [[nodiscard]] virtual loaded_state read(std::string_view state, address stream) = 0;
   //! The state that `source` gives to a loader.
   [[nodiscard]] virtual loaded_state read_from(state_source const& source, address stream) = 0;
+  //! Promises that no step follows a load, so read_from() takes only what deliver() needs.
+  virtual void read_only_flight() = 0;
 
   //! After a failure only save(), read(), progress() and move_state() go on.
   [[nodiscard]] virtual bool failed() const = 0;
@@ -193,7 +195,8 @@ class optimizer_of final : public optimizer {
         plan_(std::move(node.plan)),
         placement_{.boundaries = options.buckets > 0 ? shards.boundaries : counts{},
                    .slice_begins = slice_begins(),
-                   .is_given_densities = true},
+                   .is_given_densities = true,
+                   .is_zeroed = !options.offload_residual},
         densities_(options.densities.begin(), options.densities.end()),
         state_bytes_(own_bytes() + embedded::storage_bytes(who(), layout_, options, placement_)),
         memory_(allocate(state_bytes_ + type::scratch_bytes(layout_, options))),
@@ -375,7 +378,8 @@ class optimizer_of final : public optimizer {
     auto header = 1024 + shard().boundaries.size_bytes();
     for (auto const& span : layout_.spans()) header += span.name.size() + 2 * sizeof(span.length);
     std::string state;
-    state.reserve(header + state_bytes_ + (delays() ? shard().first_moment.size_bytes() : 0));
+    detail::reserve_in_huge_pages(
+        state, header + state_bytes_ + (delays() ? shard().first_moment.size_bytes() : 0));
     appending_buffer buffer(state);
     std::ostream out(&buffer);
     optimizer_->save(context(stream), out);
@@ -390,9 +394,11 @@ class optimizer_of final : public optimizer {
     select(stream);
     auto const loader =
         std::make_shared<detail::checkpoint_loader>(optimizer_.loader(context(stream)));
+    if (reads_only_flight_) loader->set_only_flight();
     source(*loader);
     return {loader->calls(), [this, loader] { optimizer_.restore(*loader); }};
   }
+  void read_only_flight() override { reads_only_flight_ = true; }
 
   [[nodiscard]] bool failed() const override { return optimizer_.has_failed(); }
   void interrupt() override { optimizer_.interrupt(); }
@@ -588,6 +594,7 @@ class optimizer_of final : public optimizer {
   process_group group_;
   element_type element_type_;
   bool damped_;
+  bool reads_only_flight_ = false;
   group_communicator<Context> comm_{group_};
   std::unique_ptr<host_pool, end_pool> pool_;
   layout layout_;

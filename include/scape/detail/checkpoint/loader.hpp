@@ -29,6 +29,7 @@
 #include <vector>
 
 #include <scape/config.hpp>
+#include <scape/detail/base/huge_pages.hpp>
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/checkpoint/format.hpp>
 #include <scape/detail/checkpoint/in_flight.hpp>
@@ -121,6 +122,9 @@ class basic_checkpoint_loader {
   //! Loads directly into the memory of a newly constructed host optimizer, without a staging copy.
   //! If the load fails, that optimizer is unusable.
   void set_in_place() noexcept { in_place_ = true; }
+  //! Loads only what applying the pending update takes, for an optimizer that will never step. Its
+  //! error-feedback residual and sharded arrays are neither read nor written.
+  void set_only_flight() noexcept { only_flight_ = in_place_ = true; }
   //! Uses the caller's tensor mapping instead of checking the headers against the model. The map
   //! must agree with the headers, and the caller must split every old residual into the same pieces
   //! for take().
@@ -372,6 +376,9 @@ class basic_checkpoint_loader {
     }
     return {};
   }
+  [[nodiscard]] bool omits(checkpoint_section const& section) const noexcept {
+    return only_flight_ && section.kind != spread::masks;
+  }
   [[nodiscard]] bool checks_shapes() const noexcept { return shapes_ && !map_; }
   [[nodiscard]] bool reads_damping() const noexcept {
     return damping_ != nullptr || checks_shapes();
@@ -456,7 +463,8 @@ class basic_checkpoint_loader {
   [[nodiscard]] std::optional<stored_array> array_of(int source, std::string_view name,
                                                      std::uint64_t size) {
     auto const shard = shard_length(source);
-    if (name == master_section || name == rest_section) return owned_weights(source, name, size);
+    if (name == master_section || name == rest_section)
+      return only_flight_ ? std::nullopt : owned_weights(source, name, size);
     auto const whole = [&](std::size_t beyond) {
       return stored_array{.source = source,
                           .section = sections_.size() + beyond,
@@ -472,13 +480,13 @@ class basic_checkpoint_loader {
       if (interrupted_) return {};
       if (flight_.kind != stored_flight::none && flight_.kind != kind) fail(other_flights);
       flight_.kind = kind;
-      flight_.words.resize(at(length_of(to_->owned(who_.rank))));
+      resize_in_huge_pages(flight_.words, at(length_of(to_->owned(who_.rank))));
       return {{source, sections_.size(), route::sharded, /*masks=*/false, sizeof(std::uint32_t),
                shard}};
     }
     bool const mean = has_mean();
     auto const s = index_of(mean && name == mean_section ? residual_section : name);
-    if (s == sections_.size()) return {};
+    if (s == sections_.size() || omits(sections_[s])) return {};
     auto const& part = part_of(source);
     if (sections_[s].kind == spread::sharded)
       return {{source, s, route::sharded, /*masks=*/false, sections_[s].element, shard}};
@@ -517,6 +525,7 @@ class basic_checkpoint_loader {
     if (opened == 0 && !needs(source)) return;
     for (std::size_t s = 0; s < sections_.size(); ++s) {
       auto const& section = sections_[s];
+      if (omits(section)) continue;
       bool const expected = section.required || (found_rest_ && shard_length(source) > 0);
       if (expected && (opened >> s & 1U) == 0) fail("a file has no " + std::string(section.name));
     }
@@ -642,6 +651,7 @@ class basic_checkpoint_loader {
   std::optional<shape_check> shapes_;
   std::vector<int> lost_, heirs_;
   bool interrupted_ = false, in_place_ = false, reads_rates_ = false, reads_history_ = false;
+  bool only_flight_ = false;
 
   // The members below are valid once describe() has seen the first header.
   std::optional<reshard_plan> plan_;

@@ -3,7 +3,8 @@
 
 Applying that update is the engine's job. So each saved parameter set is loaded into the optimizer
 of a single node, which delivers it. That node has the saved number of ranks, as threads, since each
-rank of a node damps its own part of a matrix.
+rank of a node damps its own part of a matrix. It takes no step, so it reads neither moments nor
+residuals.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
@@ -24,6 +26,7 @@ from .._comm import standalone
 from .._comm.collectives import objects_of
 from .._comm.lifeline import PeerError
 from .._comm.notices import log
+from .._comm.pages import host_copies
 from .._comm.transport import HOST
 from .._model.matrices import Layer, SavedLayer
 from .._model.parallel import describe
@@ -32,6 +35,7 @@ from .._state.packing import to_entry
 from .._state.record import Record
 from .._state.replica_keys import all_replicas, replicas_in
 from .._state.saved_turns import DEFERRED, unpack_deferred
+from .._state.stored import Stored
 from .._torch.internals import plain_name
 from ..optimizer import SparseAdamS, SparseAdamW
 from .folder import CheckpointError, Folder, Key, first_missing
@@ -51,7 +55,7 @@ def newest_intact(folder: Folder, step: int | None) -> Key:
             continue
         if key not in complete:
             reasons.append(f"{first_missing([listing], key)} is missing")
-        elif fault := next(filter(None, (folder.fault_of(key, p) for p in range(key[3]))), None):
+        elif fault := _first_fault(folder, key):
             reasons.append(fault)
         else:
             if reasons:
@@ -61,6 +65,11 @@ def newest_intact(folder: Folder, step: int | None) -> Key:
         raise CheckpointError(f"scape: {folder.path} has no files of scape.Checkpoints")
     which = "no checkpoint" if step is None else f"no checkpoint of step {step}"
     raise CheckpointError("; ".join([f"scape: {folder.path} has {which} that is whole", *reasons]))
+
+
+def _first_fault(folder: Folder, key: Key) -> str | None:
+    with ThreadPoolExecutor() as threads:
+        return next(filter(None, threads.map(partial(folder.fault_of, key), range(key[3]))), None)
 
 
 def final_weights(saved: SavedCheckpoint, name: str | None) -> dict[str, torch.Tensor]:
@@ -79,7 +88,15 @@ def final_weights(saved: SavedCheckpoint, name: str | None) -> dict[str, torch.T
         for key, value in saved.mapped(rank, name).items():
             if key not in trained and isinstance(value, (torch.Tensor, Shard)):
                 copies[key].append(value)
-    return {plain_name(key): _whole(key, copies.pop(key)) for key in [*copies]}
+    weights, taken = {}, set[int]()
+    for key in [*copies]:
+        whole = _whole(key, copies.pop(key))
+        # The delivered weights are copies already, but the entries of tied ones share that copy.
+        is_own = key in trained and whole.is_contiguous() and whole.data_ptr() not in taken
+        whole = whole if is_own else whole.clone(memory_format=torch.contiguous_format)
+        taken.add(whole.data_ptr())
+        weights[plain_name(key)] = whole
+    return weights
 
 
 def _whole(key: str, copies: list[Any]) -> torch.Tensor:
@@ -92,7 +109,7 @@ def _whole(key: str, copies: list[Any]) -> torch.Tensor:
         fill({key: whole}, {key: copies})
         return whole
     _expect_equal(key, copies)
-    return first.clone(memory_format=torch.contiguous_format)
+    return first
 
 
 def _expect_equal(key: str, copies: list[torch.Tensor]) -> None:
@@ -120,7 +137,9 @@ def _delivered(saved: SavedCheckpoint, optimizer: str, module: str) -> Iterator[
             names = [[key for owner, key in keys if owner == module] for *_, keys in described]
             if not any(names):
                 continue
-            weights = [_weight(saved, rank, name, keys) for name, *_, keys in described]
+            weights = host_copies(
+                [_weight(saved, rank, name, keys) for name, *_, keys in described]
+            )
             _deliver(header, b, weights, _parts_of_set(parts, replicas, b, weights))
             for keys, weight in zip(names, weights):
                 for key in keys:
@@ -132,7 +151,7 @@ def _weight(saved: SavedCheckpoint, rank: int, name: str, keys: list[list[str]])
     if not keys:
         raise CheckpointError(f"scape: no module's state_dict has the trained '{name}' as it is")
     value = saved.mapped(rank, keys[0][0])[keys[0][1]]
-    return (value.values if isinstance(value, Shard) else value).clone()
+    return value.values if isinstance(value, Shard) else value
 
 
 def _parts_of_set(parts: Parts, replicas: list[str], b: int, weights: list[torch.Tensor]) -> Parts:
@@ -148,11 +167,17 @@ def _parts_of_set(parts: Parts, replicas: list[str], b: int, weights: list[torch
         sharding.update(zip([*sharding], map(describe, weights)))
         packed = bytearray(zlib.compress(json.dumps(notes).encode()))
         found[f"{number}-notes"] = torch.frombuffer(packed, dtype=torch.uint8)
-        for suffix in "", "-checksums":
-            found[f"{number}{suffix}"] = parts[record_key(rank, b) + suffix]
+        found[str(number)] = _read_by_range(parts[record_key(rank, b)])
+        found[f"{number}-checksums"] = parts[f"{record_key(rank, b)}-checksums"]
         if deferred := unpack_deferred(parts.get(f"{rank}{DEFERRED}")):
             found[f"{number}{DEFERRED}"] = to_entry([deferred[b]])
     return found
+
+
+def _read_by_range(record: torch.Tensor) -> Stored:
+    """Only the ranges that are read are then verified again, and stay in memory."""
+    data = memoryview(record.numpy())
+    return Stored(lambda begin, end: bytes(data[begin:end]), len(data))
 
 
 def _deliver(header: dict[str, Any], b: int, weights: list[torch.Tensor], parts: Parts) -> None:
@@ -176,6 +201,8 @@ def _deliver(header: dict[str, Any], b: int, weights: list[torch.Tensor], parts:
             optimizer = _OPTIMIZERS[header["rule"]](
                 used, model=model, process_group=ranks, **options
             )
+            for each in optimizer._replica.parameter_sets:
+                each.engine.core.read_only_flight()
             packed = torch.optim.Optimizer.state_dict(optimizer)["param_groups"]
             optimizer.load_state_dict({"state": {0: {KEY: parts}}, "param_groups": packed})
             optimizer.deliver()

@@ -76,6 +76,8 @@ def chosen(rate, round_trip, window):
     priming.time = mock.Mock(monotonic=lambda: clock[0])
     with mock.patch.object(Communicator, "exchange", exchange):
         priming.prime(group, HOST, 10**9)
+    if round_trip >= 0.1:  # There, the exchanges' round trips make up the wait at the start.
+        assert clock[0] < 35 * round_trip
     dist.barrier()
     new = [each for ends, each in sockets.connections().items() if ends not in before]
     assert len(new) == peers * box.connections * (box.connections > 1) <= 64

@@ -28,6 +28,7 @@
 
 #include <scape/context/host.hpp>
 #include <scape/detail/base/hash_word.hpp>
+#include <scape/detail/base/huge_pages.hpp>
 #include <scape/detail/comm/gloo/connect_mesh.hpp>
 #include <scape/detail/comm/gloo/engine.hpp>
 #include <scape/detail/comm/gloo/options.hpp>
@@ -116,8 +117,10 @@ class link_trial {
 
   //! The bytes per rank in the first and in the largest exchange.
   static constexpr double first_bytes = 1 << 16, most_bytes = 1 << 26;
-  static constexpr double full_round_trips =
-      6;  //!< So long an exchange has filled its connections.
+  //! So long an exchange has filled its connections.
+  static constexpr double full_round_trips = 4;
+  //! An exchange of the warm-up is at most so many times as long as the last.
+  static constexpr double warm_up_growth = 4;
   static constexpr double quick_round_trips = 1.25;  //!< So short a one needs no more of them.
   //! On short links, this many seconds take the round trip's place in the lengths of exchanges.
   static constexpr double short_link_period = 0.005;
@@ -125,6 +128,8 @@ class link_trial {
   static constexpr double trial_round_trips = 2.5;  //!< It takes so long if the rate grows as much.
   static constexpr double least_gain = 1.2;  //!< It must multiply the rate by this much to stay.
   static constexpr double good_share = 0.7;  //!< It ends early at this share of the rate hoped for.
+  //! It also ends if an exchange has the old rate for so long, which no chance explains.
+  static constexpr double steady_seconds = 0.25;
 
   link_trial(caller who, std::unique_ptr<gloo_engine> first, gloo_options const& options)
       : who_(who), options_(options), engine_(std::move(first)) {
@@ -207,14 +212,14 @@ class link_trial {
 
   void measure() {
     // The bytes are random, since a VPN may compress them.
-    noise_.resize(2 * static_cast<std::size_t>(most_bytes) / sizeof(noise_[0]));
+    resize_in_huge_pages(noise_, 2 * static_cast<std::size_t>(most_bytes) / sizeof(noise_[0]));
     for (std::size_t i = 0; i < noise_.size() / 2; ++i) noise_[i] = hash_word(i, 1);
     int count = 1;
     auto rate = warm_up();
     // Keeps `more` connections if they are worth it, and returns the factor of their rate.
     auto const try_with = [&](int more) {
       auto wider = with_connections(more);
-      auto const gain = rate_of_new(*wider, rate * more / count) / rate;
+      auto const gain = rate_of_new(*wider, rate, rate * more / count) / rate;
       if (gain >= least_gain) {
         engine_ = std::move(wider);
         count = more;
@@ -233,25 +238,32 @@ class link_trial {
     std::lock_guard const lock(remembered().mutex);
     remembered().last[has_long_links() ? 1 : 0] = {count, peers_, round_trip_};
   }
-  //! Doubles the exchanges' size until the connections are full, and returns their rate.
+  //! Raises the exchanges' size until the connections are full, and returns their rate.
   double warm_up() {
-    auto const until = end_of_series();
-    for (auto bytes = first_bytes;; bytes *= 2) {
+    auto const until = begin_series(*engine_);
+    for (auto bytes = first_bytes;;) {
       auto const last = time(*engine_, bytes, until);
+      auto const rate = rate_of(bytes, last.seconds);
       if (last.is_late || last.seconds > full_round_trips * period() || bytes >= most_bytes)
-        return rate_of(bytes, last.seconds);
+        return rate;
+      auto const filling = (full_round_trips + 1) * period() * rate;
+      bytes = std::min({warm_up_growth * bytes, filling, most_bytes});
     }
   }
-  //! The first exchange on new connections goes to TCP's slow start, and one that stays well below
-  //! the `hoped` rate may have been disturbed.
-  double rate_of_new(gloo_engine& engine, double hoped) {
+  //! The first exchange on new connections goes to TCP's slow start, and does not count. One that
+  //! has neither the `old` nor the `hoped` rate may have been disturbed.
+  double rate_of_new(gloo_engine& engine, double old, double hoped) {
+    auto const until = begin_series(engine);
+    time(engine, std::min(period() * hoped, most_bytes), until);
     auto const bytes = std::min(trial_round_trips * period() * hoped, most_bytes);
-    auto const until = end_of_series();
     double best = 0;
-    for (int attempt = 0; attempt < 4 && best < good_share * hoped; ++attempt) {
+    for (int attempt = 0; attempt < 3; ++attempt) {
       auto const last = time(engine, bytes, until);
-      best = std::max(best, rate_of(bytes, last.seconds));
-      if (last.is_late && attempt > 0) break;
+      auto const rate = rate_of(bytes, last.seconds);
+      best = std::max(best, rate);
+      bool const is_full =
+          last.seconds > steady_seconds && rate > old / least_gain && rate < old * least_gain;
+      if (best >= good_share * hoped || is_full || last.is_late) break;
     }
     return best;
   }
@@ -266,7 +278,6 @@ class link_trial {
     for (int const r : distant_) counts[at(r)] = static_cast<std::int64_t>(bytes / peers_);
     auto const total = at(block_begin(counts, who_.size));
     auto const all = std::as_writable_bytes(std::span(noise_));
-    static_cast<void>(gather_over(engine, char{}));  // The ranks start together.
     auto const start = clock::now();
     engine.wait(engine.exchange(all.first(total), counts, all.last(total), counts), {});
     auto const now = clock::now();
@@ -280,8 +291,10 @@ class link_trial {
   [[nodiscard]] double rate_of(double bytes, double seconds) const noexcept {
     return bytes / std::max(seconds - round_trip_ / 2, round_trip_ / 2);
   }
-  //! A series of exchanges starts no further one after the returned time.
-  [[nodiscard]] clock::time_point end_of_series() const {
+  //! Lets the ranks start a series of exchanges together, which starts no further one after the
+  //! returned time.
+  [[nodiscard]] clock::time_point begin_series(gloo_engine& engine) const {
+    static_cast<void>(gather_over(engine, char{}));
     std::chrono::duration<double> const longest(std::max(4.0, 40 * round_trip_));
     return clock::now() +
            std::min(std::chrono::ceil<std::chrono::milliseconds>(longest), options_.deadline / 8);

@@ -34,7 +34,8 @@ from .further_connections import open_backends
 from .mailbox import EAGER_BYTES, NEAR_EAGER_BYTES, Mailbox, mailbox_of
 
 FIRST_BYTES, MOST_BYTES = 1 << 16, 1 << 26  # the bytes per rank in the first and largest exchange
-FULL_ROUND_TRIPS = 6  # An exchange that lasts this many round trips has saturated its connections.
+FULL_ROUND_TRIPS = 4  # An exchange that lasts this many round trips has saturated its connections.
+WARM_UP_GROWTH = 4  # An exchange of the warm-up is at most this many times as long as the last.
 QUICK_ROUND_TRIPS = 1.25  # Further connections would not shorten sending that takes fewer.
 # A series of exchanges starts no further one after the longer of these times.
 MOST_SECONDS, MOST_ROUND_TRIPS = 4.0, 40
@@ -47,6 +48,8 @@ GROWTH = 3  # Each trial has this many times as many connections as the one befo
 TRIAL_ROUND_TRIPS = 2.5  # Its exchange takes this long if the rate grows as much.
 LEAST_GAIN = 1.2  # The new connections are kept if they multiply the rate by this much.
 GOOD_SHARE = 0.7  # A trial ends early if it reaches this share of the rate that it hoped for.
+# It also ends if an exchange has the old connections' rate for so long, which no chance explains.
+STEADY_SECONDS = 0.25
 # A stripe has an eighth of what a connection carries per round trip, within these bounds.
 STRIPE_BYTES = 1 << 15, 1 << 18
 # Slots hold what the link carries in a round trip, up to this. More would only add copies.
@@ -78,7 +81,8 @@ def _allocate_noise(comm: Communicator, size: int) -> Callable[[Sequence[int]], 
     total = -(-size // NOISE_BYTES) * NOISE_BYTES
     start = comm.allocate(2 * total)
     noise = torch.frombuffer(bytearray(os.urandom(NOISE_BYTES)), dtype=torch.uint8)
-    comm.memory[:total].view(-1, NOISE_BYTES).copy_(noise.to(comm.memory.device))
+    # The half that receives is written too, or its page faults would be timed.
+    comm.memory.view(-1, NOISE_BYTES).copy_(noise.to(comm.memory.device))
     return lambda counts: comm.exchange(start, counts, start + total, counts)(True)
 
 
@@ -141,13 +145,15 @@ class _Primer:
         return size / max(seconds - self._round_trip / 2, self._round_trip / 2)
 
     def warm_up(self) -> float:
-        """Doubles the exchanges' size until the connections are saturated. Returns their rate."""
+        """Raises the exchanges' size until the connections are saturated. Returns their rate."""
         size, end = FIRST_BYTES, time.monotonic() + self._seconds
         while True:
             seconds, is_late = self._time(size, end)
+            rate = self._rate(size, seconds)
             if is_late or seconds > FULL_ROUND_TRIPS * self._round_trip or size >= self._most:
-                return self._rate(size, seconds)
-            size = min(2 * size, self._most)
+                return rate
+            filling = round((FULL_ROUND_TRIPS + 1) * self._round_trip * rate)
+            size = min(WARM_UP_GROWTH * size, filling, self._most)
 
     def use(self, mailbox: Mailbox, count: int, stripe_bytes: int, rate: float) -> None:
         """Stripes long messages over `count` connections per peer, if all ranks can open them.
@@ -161,15 +167,18 @@ class _Primer:
         eager = min(max(round(rate * self._round_trip), EAGER_BYTES), MOST_EAGER_BYTES)
         mailbox.spread(backends, stripe_bytes, eager if mailbox.is_far else NEAR_EAGER_BYTES)
 
-    def _try(self, hoped: float) -> float:
+    def _try(self, old: float, hoped: float) -> float:
         """Returns the rate of connections that are new. Their first exchange goes to TCP's slow
-        start, and one that stays well below the `hoped` rate may have been disturbed."""
-        size = min(round(TRIAL_ROUND_TRIPS * self._round_trip * hoped), self._most)
+        start, and does not count. One that has neither the `old` nor the `hoped` rate may have been
+        disturbed."""
         best, end = 0.0, time.monotonic() + self._seconds
-        for attempt in range(3):
+        self._time(min(round(self._round_trip * hoped), self._most), end)
+        size = min(round(TRIAL_ROUND_TRIPS * self._round_trip * hoped), self._most)
+        for _ in range(2):
             seconds, is_late = self._time(size, end)
-            best = max(best, self._rate(size, seconds))
-            if best >= GOOD_SHARE * hoped or (is_late and attempt > 0):
+            best = max(best, rate := self._rate(size, seconds))
+            is_full = seconds > STEADY_SECONDS and old / LEAST_GAIN < rate < old * LEAST_GAIN
+            if best >= GOOD_SHARE * hoped or is_full or is_late:
                 break
         return best
 
@@ -185,7 +194,7 @@ class _Primer:
             if mailbox.connections == count:  # The ranks could not open more.
                 break
             hoped = rate * mailbox.connections / count
-            if (found := self._try(hoped)) < LEAST_GAIN * rate:
+            if (found := self._try(rate, hoped)) < LEAST_GAIN * rate:
                 valid_bytes = MOST_BYTES  # The link is full, so longer exchanges need no more.
                 break
             count, rate = mailbox.connections, found

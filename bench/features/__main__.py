@@ -91,6 +91,10 @@ def run(args: argparse.Namespace, name: str, case: Case) -> Iterator[tuple[str, 
         yield feature, interface, Cost(*map(median, zip(*costs)))
 
 
+def ratios(cost: Cost, base: Cost) -> str:
+    return "/".join(f"{x / y:.1f}" if y > 0 else "-" for x, y in zip(cost, base))
+
+
 def report(results: dict[tuple[str, str], dict[str, Cost]], cases: list[str]) -> None:
     def table(title: str, cell: Callable[[Cost, Cost], str], columns: list[str]) -> None:
         rows = {}
@@ -101,14 +105,10 @@ def report(results: dict[tuple[str, str], dict[str, Cost]], cases: list[str]) ->
         print_rows(title, rows, columns)
 
     ordered = sorted(results.items(), key=lambda item: FEATURES.index(item[0][0]))
-    table("ms/MB", lambda c, _: f"{1e3 * c.seconds:.0f}/{c.megabytes:.0f}", cases)
-    table("CPU ms per rank", lambda c, _: f"{1e3 * c.cpu_seconds:.1f}", cases)
+    table("ms", lambda c, _: f"{1e3 * c.seconds:.0f}", cases)
+    table("CPU ms/MB per rank", lambda c, _: f"{1e3 * c.cpu_seconds:.0f}/{c.megabytes:.0f}", cases)
     if "base" in cases and (tenfold := [name for name in TENFOLD if name in cases]):
-        table(
-            "time/memory over the base's",
-            lambda c, base: f"{c.seconds / base.seconds:.1f}/{c.megabytes / base.megabytes:.1f}",
-            tenfold,
-        )
+        table("ms/CPU ms/MB over the base's", ratios, tenfold)
 
 
 def parse() -> argparse.Namespace:
@@ -140,8 +140,9 @@ def main() -> None:
     args, results = parse(), defaultdict[tuple[str, str], dict[str, Cost]](dict)
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # It warns that the hosts have no names.
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "0")  # This is torch's default.
+    cases = cases_of(args)
     for name in args.cases:
-        for feature, interface, cost in run(args, name, cases_of(args)[name]):
+        for feature, interface, cost in run(args, name, cases[name]):
             results[feature, interface][name] = cost
     report(results, args.cases)
 

@@ -105,6 +105,7 @@ nav:
   - Results:
       - docs/results/time_to_loss.md
       - docs/results/speed.md
+      - docs/results/features.md
       - docs/results/convergence.md
       - docs/results/paper.md
       - docs/results/running.md

@@ -24,7 +24,7 @@ def draw_link(axes: Axes, link: str, records: dict[Trial, Record], highest: floa
         if trial.run.least_density:
             label, style = f"{label}, adaptive", ":"
         elif trial.run.wire == "ternary":
-            label, style = f"{label}, ternary", "-."
+            label, style = f"{label}, slow_links", "-."
         if is_sampled:
             label, style = f"{label}, extrapolated", "--"
         first = next((i for i, (_, loss) in enumerate(record.losses) if loss <= highest), 0)

@@ -18,12 +18,13 @@ SIZE = 60  # million parameters
 COMPUTE_MS = 472  # 6 FLOP per parameter and token, 2^17 tokens per rank, 100 TFLOP/s
 TARGETS = [4.0, 3.8, 3.7]
 
-SEED = "seed=5"  # No setting was chosen on this seed.
+SEED = "seed=5"  # No option was chosen on this seed.
 DDP = f"method=dense lr=6e-3 steps=800 {SEED}"
 # scape runs with `overlap_backward=True`, which gives this small model one bucket.
 SCAPE = f"buckets=1 {SEED}"
 AS_IN_README = f"{SCAPE} {RECOMMENDED} lr=6e-3 steps=800"
-# Each schedule is so long that it ends a little below the last target on seed 1.
+# Each schedule is so long that it ends a little below the last target on seed 1. The adaptive
+# recipe's are the fastest of two or three lengths on this seed.
 RUNS = {
     FAST: [
         DDP,

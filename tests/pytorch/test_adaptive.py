@@ -120,7 +120,8 @@ def options_and_advice():
         assert "least_density" not in settings(ours(mlp(), {"recipe": "adaptive", **obstacle}))
     for wrong, text in [
         ({"density": 0.01}, "least_density is 0.046875, expected 0 to density"),
-        ({"densities": [0.9]}, "entries from that to density"),
+        ({"densities": [0.1, 0.9]}, r"densities\[1\] is 0.9, expected 0.046875 to 0.25"),
+        ({"densities": [0.1], "least_density": 0}, "densities needs least_density"),
         ({"densities": 0.1}, "densities is no list of numbers"),
         ({"least_density": "low"}, "least_density is 'low'"),
     ]:

@@ -234,11 +234,20 @@ def checked_densities(options: Mapping[str, Any]) -> dict[str, Any]:
         raise TypeError('densities is no list of numbers; collect report()["next_density"]')
     low, densities = float(least), (*map(float, entries),)
     if not 0 <= low <= most:
-        raise ValueError(f"least_density is {least}, expected 0 to density, which is {most}")
+        raise ValueError(
+            f"least_density is {least}, expected 0 to density, which is {most}; the recipe "
+            '"adaptive" sets both, unless you pass them'
+        )
     if low and (most == 1 or not options["damping"] or options["lag"] != 1):
         raise ValueError("least_density needs a density below 1, damping, and a lag of 1")
-    if not all(low and low <= entry <= most for entry in densities):
-        raise ValueError("densities needs least_density, and entries from that to density")
+    if densities and not low:
+        raise ValueError('densities needs least_density, which the recipe "adaptive" sets')
+    for step, entry in enumerate(densities):
+        if not low <= entry <= most:
+            raise ValueError(
+                f"densities[{step}] is {entry}, expected {low} to {most}; collect "
+                'report()["next_density"]'
+            )
     return {"least_density": low, "densities": densities}
 
 

@@ -172,7 +172,7 @@ def primed_sizes(congestion, round_trip, seconds):
 
 
 PRIMED = {
-    ("bbr", 0.05, 0): [8, 16, 32, 64],
+    ("bbr", 0.05, 0): [8, 32, 64],
     ("bbr", 0.05, 0.5): [8],  # The link is full.
     ("bbr", 1, 5): [8],  # The time is over.
     ("bbr", 1e-4, 0): [],

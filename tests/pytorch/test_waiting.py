@@ -2,7 +2,9 @@
 """What a job shows of its waits. tests/optim/test_step_times.cpp has the clock's arithmetic."""
 
 import logging
+import threading
 import time
+import weakref
 from unittest import mock
 
 import pytest
@@ -78,6 +80,17 @@ def test_a_rank_that_was_suspended_blames_no_peer(seconds, lines):
         mocks["time"].monotonic.side_effect = [0, seconds]
         long_waits.Wait(lambda: (0, [1])).check()
     assert mocks["log"].warning.call_count == lines
+
+
+def test_the_watching_thread_keeps_no_wait_that_has_ended():
+    checked = threading.Event()
+    with mock.patch.object(long_waits.Wait, "check", lambda _: checked.set()):
+        wait = long_waits.Wait(lambda: (0, []))
+        with wait:
+            checked.wait()
+        ended = weakref.ref(wait)
+        del wait
+    assert ended() is None
 
 
 def traced():

@@ -78,6 +78,7 @@ def _watch() -> None:
                 return
             for wait in _waits:
                 wait.check()
+            del wait  # It would keep its process group and that group's sockets open.
 
 
 def _forget_in_child() -> None:

@@ -43,6 +43,7 @@ def trained(group, **options):
         optimizer.step()
         optimizer.zero_grad()
     optimizer.deliver()
+    optimizer.report()  # It waits for the worker's last job, which holds the group.
     return model.weight.detach()
 
 

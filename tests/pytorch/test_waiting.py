@@ -82,7 +82,7 @@ def test_a_rank_that_was_suspended_blames_no_peer(seconds, lines):
     assert mocks["log"].warning.call_count == lines
 
 
-def test_the_watching_thread_keeps_no_wait_that_has_ended():
+def watched_once():
     checked = threading.Event()
     with mock.patch.object(long_waits.Wait, "check", lambda _: checked.set()):
         wait = long_waits.Wait(lambda: (0, []))
@@ -91,6 +91,11 @@ def test_the_watching_thread_keeps_no_wait_that_has_ended():
         ended = weakref.ref(wait)
         del wait
     assert ended() is None
+
+
+@pytest.mark.gloo_only("no device takes part")
+def test_the_watching_thread_keeps_no_wait_that_has_ended(ranks):
+    ranks(1, watched_once)
 
 
 def traced():

@@ -39,6 +39,7 @@ NOT_PARSED = {
 INSTANTIATING = ("examples/quickstart/quickstart.cpp", "bench/primitives/cuda/kernels.cu")
 # These files need the macro that chooses the C interface's backend.
 C_INTERFACE = (
+    "bench/features/trainer.c",
     "include/scape/scape.cpp",
     "include/scape/detail/c/",
     "examples/c_interface/",
@@ -48,7 +49,7 @@ C_INTERFACE = (
 C_BACKENDS = {
     "nccl": ["SCAPE_C_NCCL"],
     "staged": ["SCAPE_C_STAGED"],
-    "gloo|transports|backend_host": ["SCAPE_C_HOST", "SCAPE_C_WITH_GLOO"],
+    "gloo|transports|backend_host|features": ["SCAPE_C_HOST", "SCAPE_C_WITH_GLOO"],
     "": ["SCAPE_C_MPI"],
 }
 NEEDS_GLOO = r"gloo|free_address|two_sites"

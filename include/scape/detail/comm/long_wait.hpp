@@ -15,7 +15,8 @@
 namespace scape::detail {
 
 //! Only tests change it.
-inline std::chrono::milliseconds long_wait_time = std::chrono::seconds(10);
+// NOLINTNEXTLINE(*-throwing-static-initialization): It is initialized at compile time.
+inline constinit std::chrono::milliseconds long_wait_time(10'000);
 
 //! Watches one wait of a host communicator. Until that is long, it only reads the clock.
 class long_wait {

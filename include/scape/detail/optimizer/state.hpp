@@ -407,9 +407,10 @@ struct optimizer_state : optimizer_shape {
       none += static_cast<double>(b.layout->plan(0).total());
       all += static_cast<double>(b.layout->plan(1).total());
     }
-    if (loaded_count > none && all > none)
+    if (loaded_count > none && all > none) {
       chosen.choose(slots.calls(),
                     config.densities().nearest((loaded_count - none) / (all - none)));
+    }
     report_next_density();
   }
   //! Completes or abandons all running collectives. Marks the optimizer as failed if that leaves

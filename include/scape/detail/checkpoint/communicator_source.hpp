@@ -55,7 +55,7 @@ class communicator_source {
       open(headers);
     });
     exchange_requests();
-    for (std::size_t i = 0; i < most_sections; ++i) move_section(i);
+    move_sections();
     on_all_loaders([&] { loader_->finish(); });
   }
   //! Returns the old ranks whose state no rank holds. Valid on every rank after load().
@@ -127,6 +127,7 @@ class communicator_source {
       if (auto const n = counts[at(peer) * at(size) + at(rank)]; n > 0)
         traffic.in.push_back({peer, rank, first[at(rank)], 0, n});
     }
+    traffic.bound = {.end = std::ranges::max(counts), .peers = size};
     std::vector<std::string> received(at(size));
     run_exchange(who_, ctx_, *comm_, traffic, round_bytes_).run([&](auto const& piece, auto part) {
       received[at(piece.source)].append(reinterpret_cast<char const*>(part.data()), part.size());
@@ -292,14 +293,29 @@ class communicator_source {
       }
     }
   }
-  void move_section(std::size_t i) {
-    if (elements_[i] == 0) return;
-    run_traffic const traffic{holders_,
-                              elements_[i],
-                              own_ ? &own_->sections[i] : nullptr,
-                              std::move(out_[i]),
-                              std::move(in_[i]),
-                              offers_[at(speakers_[0])].kinds[i] == spread::summed};
+  void move_sections() {
+    by_section<run_traffic> sections;
+    by_section<run_extent> own;
+    for (std::size_t i = 0; i < most_sections; ++i) {
+      if (elements_[i] == 0) continue;
+      sections[i] = {holders_,
+                     elements_[i],
+                     own_ ? &own_->sections[i] : nullptr,
+                     std::move(out_[i]),
+                     std::move(in_[i]),
+                     offers_[at(speakers_[0])].kinds[i] == spread::summed};
+      own[i] = sections[i].extent();
+    }
+    auto const extents = gather(own);
+    for (std::size_t i = 0; i < most_sections; ++i) {
+      if (elements_[i] == 0) continue;
+      std::vector<run_extent> ranks(extents.size());
+      std::ranges::transform(extents, ranks.begin(), [&](auto const& rank) { return rank[i]; });
+      sections[i].bound = bound_of(ranks);
+      move_section(i, sections[i]);
+    }
+  }
+  void move_section(std::size_t i, run_traffic const& traffic) {
     run_exchange(who_, ctx_, *comm_, traffic, round_bytes_).run([&](auto const& piece, auto bytes) {
       loader_->take(arrays_[at(piece.source)][i], piece, bytes);
       if (holders_[at(piece.source)] != comm_->rank()) received_bytes_ += std::ssize(bytes);

@@ -42,6 +42,24 @@ void copy_run(caller who, checkpoint_section const& from, reshard_run run, Take 
   });
 }
 
+//! Bounds on the runs that travel between ranks.
+struct run_extent {
+  std::int64_t end = 0;    //!< the largest position + length of any run
+  std::int64_t peers = 1;  //!< the most peers that one rank sends to or receives from
+};
+
+[[nodiscard]] inline run_extent bound_of(std::span<run_extent const> extents) noexcept {
+  run_extent all;
+  for (auto const& each : extents)
+    all = {std::max(all.end, each.end), std::max(all.peers, each.peers)};
+  return all;
+}
+
+struct placed_run {
+  reshard_run run;
+  std::int64_t position = 0;  //!< Element i of the run is sent in round (position + i) / window.
+};
+
 //! What one rank sends and receives. Targets are ranks of the communicator.
 struct run_traffic {
   //! For each source (old rank), the rank that holds its data. A rank holds at most one source.
@@ -56,6 +74,36 @@ struct run_traffic {
   //! An alternative to `own` that enqueues the copy of a piece into the send buffer. It may be used
   //! only if no rank sends a run to itself.
   std::function<void(reshard_run const&, std::byte* to)> read = nullptr;
+  //! A bound on the extent() of all ranks, equal on all. Without it, the ranks all-gather theirs.
+  std::optional<run_extent> bound = {};
+
+  [[nodiscard]] int holder_of(reshard_run const& run) const { return holders[at(run.source)]; }
+  [[nodiscard]] bool stays(reshard_run const& run) const { return holder_of(run) == run.target; }
+
+  [[nodiscard]] std::vector<placed_run> placed(std::span<reshard_run const> runs) const {
+    std::vector<placed_run> result;
+    placed_run last{{-1, -1}};
+    for (auto const& run : runs) {
+      bool const continues = run.source == last.run.source && run.target == last.run.target;
+      auto const next = continues ? last.position + last.run.length : 0;
+      result.push_back(last = {run, is_sum ? run.to : next});
+    }
+    return result;
+  }
+  [[nodiscard]] run_extent extent() const {
+    run_extent result;
+    for (auto const* runs : {&out, &in}) {
+      std::int64_t peers = 0;
+      reshard_run last{-1, -1};
+      for (auto const& [run, position] : placed(*runs)) {
+        if (stays(run)) continue;
+        if (run.source != last.source || run.target != last.target) ++peers;
+        last = run;
+        result = {std::max(result.end, position + run.length), std::max(result.peers, peers)};
+      }
+    }
+    return result;
+  }
 };
 
 //! Transfers a run_traffic in all-to-all rounds. If the data is summed, round r moves the r-th
@@ -75,17 +123,17 @@ class run_exchange {
         ctx_(ctx),
         comm_(&comm),
         traffic_(&traffic),
-        out_(placed(traffic.out)),
-        in_(placed(traffic.in)) {
-    extent all;
-    for (auto const& rank : gather_values(who, ctx, comm, std::vector{own_extent()}))
-      all = {std::max(all.end, rank.end), std::max(all.peers, rank.peers)};
+        out_(traffic.placed(traffic.out)),
+        in_(traffic.placed(traffic.in)) {
+    auto const own = traffic.extent();
+    auto const all =
+        traffic.bound ? *traffic.bound : bound_of(gather_values(who, ctx, comm, std::vector{own}));
     end_ = all.end;
     window_ = std::max<std::int64_t>(
         static_cast<std::int64_t>(round_bytes / traffic.element) / all.peers, 1);
-    auto const bytes = at(
-        sealed_size<C>(static_cast<std::int64_t>(bytes_of(std::min(window_, end_)))) * all.peers);
-    if (bytes == 0) return;
+    if (end_ == 0) return;
+    auto const longest = bytes_of(std::clamp<std::int64_t>(own.end, 1, window_));
+    auto const bytes = at(sealed_size<C>(static_cast<std::int64_t>(longest)) * own.peers);
     auto const needed = workspace_size().add_bytes(bytes).add_bytes(bytes).bytes();
     bool const in_scratch = ctx.scratch.size() >= needed;
     if (in_scratch) scratch_lease::expect_free(who, ctx.scratch);
@@ -130,47 +178,11 @@ class run_exchange {
  private:
   using backend = runtime<context_type>;
   static constexpr bool on_host = std::same_as<context_type, host_context>;
-  //! Bounds on the runs that travel between ranks.
-  struct extent {
-    std::int64_t end = 0;    // the largest position + length of any run
-    std::int64_t peers = 1;  // the most peers that one rank sends to or receives from
-  };
-
-  struct placed_run {
-    reshard_run run;
-    std::int64_t position = 0;  // element i of the run is sent in round (position + i) / window_
-  };
 
   [[nodiscard]] std::size_t bytes_of(std::int64_t n) const { return at(n) * traffic_->element; }
-  [[nodiscard]] int holder_of(reshard_run const& run) const {
-    return traffic_->holders[at(run.source)];
-  }
-  [[nodiscard]] bool stays(reshard_run const& run) const { return holder_of(run) == run.target; }
+  [[nodiscard]] int holder_of(reshard_run const& run) const { return traffic_->holder_of(run); }
+  [[nodiscard]] bool stays(reshard_run const& run) const { return traffic_->stays(run); }
 
-  [[nodiscard]] std::vector<placed_run> placed(std::span<reshard_run const> runs) const {
-    std::vector<placed_run> result;
-    placed_run last{{-1, -1}};
-    for (auto const& run : runs) {
-      bool const continues = run.source == last.run.source && run.target == last.run.target;
-      auto const next = continues ? last.position + last.run.length : 0;
-      result.push_back(last = {run, traffic_->is_sum ? run.to : next});
-    }
-    return result;
-  }
-  [[nodiscard]] extent own_extent() const {
-    extent result;
-    for (auto const* runs : {&out_, &in_}) {
-      std::int64_t peers = 0;
-      reshard_run last{-1, -1};
-      for (auto const& [run, position] : *runs) {
-        if (stays(run)) continue;
-        if (run.source != last.source || run.target != last.target) ++peers;
-        last = run;
-        result = {std::max(result.end, position + run.length), std::max(result.peers, peers)};
-      }
-    }
-    return result;
-  }
   template <class F>
   void for_each_in_window(std::span<placed_run const> runs, std::int64_t first, F const& f) const {
     for (auto const& [run, position] : runs) {

@@ -18,7 +18,7 @@ namespace scape::detail {
 // NOLINTNEXTLINE(*-throwing-static-initialization): It is initialized at compile time.
 inline constinit std::chrono::milliseconds long_wait_time(10'000);
 
-//! Watches one wait of a host communicator. Until that is long, it only reads the clock.
+//! Watches one wait of a communicator. Until that is long, it only reads the clock.
 class long_wait {
  public:
   using clock = std::chrono::steady_clock;

@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from functools import partial
 from pathlib import Path
 
@@ -18,6 +19,8 @@ import torch
 import torch.distributed as dist
 from checkpointed import Job, are_equal, files_of, save_at, steps_in
 from scape._checkpoints.folder import Folder, Part
+from scape._comm.side_channel import SideChannel
+from scape._comm.yielding_stream import Receiver
 from small_model import Model
 
 pytestmark = pytest.mark.gloo_only("the files do not depend on the device")
@@ -207,6 +210,20 @@ def lose_a_rank(root):
 
 def test_a_lost_rank_ends_the_wait(ranks, tmp_path):
     assert ranks(2, lose_a_rank, tmp_path, may_fail=True)[0].startswith("PeerError")
+
+
+def lose_the_sender(root):
+    channel = SideChannel(None, torch.device("cpu"))
+    channel.gather(None)
+    if dist.get_rank() == 1:
+        time.sleep(0.2)
+        os._exit(0)
+    Folder(root).write_copy((1, 2, 3, 2), 1, Receiver(channel, 1).next_file(), "writer")
+
+
+def test_a_copy_whose_sender_is_lost_is_no_fault_of_the_disk(ranks, tmp_path):
+    assert ranks(2, lose_the_sender, tmp_path / "a", may_fail=True)[0].startswith("PeerError")
+    assert not [*(tmp_path / "a").iterdir()]
 
 
 class MakesAFolder:

@@ -143,3 +143,4 @@ def test_nodes_need_the_secret_and_a_stranger_is_turned_away_alone(start):
         code, output = wait()
         assert code == 0 and f"{node} of 2 on wire =wire" in output
         assert addresses_in(output) == {"127.0.0.1", *[address(0)] * (node == 0)}
+    assert f"{address(1)} was refused, since its SCAPE_SECRET or SCAPE_JOB differs" in output

@@ -127,6 +127,18 @@ def test_all_ranks_raise_while_the_others_live_on(ranks, how):
     assert answers[:living] == ["raised"] * living
 
 
+def lose_the_peer():
+    agree(dist.group.WORLD)
+    dist.barrier()
+    if dist.get_rank() == 1:
+        os._exit(0)
+    agree(dist.group.WORLD)
+
+
+def test_a_failure_names_the_awaited_rank(ranks):
+    assert "while waiting for rank 1: " in ranks(2, lose_the_peer, may_fail=True)[0]
+
+
 def sockets():
     count = 0
     for descriptor in Path("/proc/self/fd").iterdir():

@@ -33,16 +33,20 @@ Meeting = Iterator[tuple[int, str]]
 
 
 class _Wait:
-    """Says once what this node waits for, if that takes long."""
+    """Says what this node waits for, once per cause, if that takes long."""
 
     def __init__(self, what: str) -> None:
-        self._what, self._start, self._has_spoken = what, time.monotonic(), False
+        self._what, self._start, self._said = what, time.monotonic(), set[str]()
 
     def note(self, cause: object) -> None:
         if (seconds := time.monotonic() - self._start) > WAIT_SECONDS:
             raise TimeoutError(f"gave up after {WAIT_SECONDS:g} s ({cause})")
-        if seconds > QUIET_SECONDS and not self._has_spoken:
-            self._has_spoken = True
+        if seconds > QUIET_SECONDS:
+            self.say(cause)
+
+    def say(self, cause: object) -> None:
+        if str(cause) not in self._said:
+            self._said.add(str(cause))
             print(f"scape.run: waiting for {self._what} ({cause})", file=sys.stderr, flush=True)
 
 
@@ -60,8 +64,12 @@ def _as_first(master: tuple[str, int], nodes: int) -> Meeting:
     listener = addresses.listen_as(*master, (secret := Secret()).is_set)
     server = guarded_store.StoreServer(listener, secret, is_shared=True)
     wait = _Wait("the other nodes at {}:{}".format(*master))
+    cause = "none has come"
     while not server.reached_at:
-        wait.note("none has come")
+        if stranger := server.door.stranger:
+            cause = f"{stranger} was refused, since its {trust.SECRET} or {trust.JOB} differs"
+            wait.say(cause)
+        wait.note(cause)
         time.sleep(POLL_SECONDS)
     yield server.store.port, min(server.reached_at.copy())
     end = time.monotonic() + LEAVE_SECONDS

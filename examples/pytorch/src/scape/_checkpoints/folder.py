@@ -15,6 +15,8 @@ from typing import Any, BinaryIO, NamedTuple
 
 import torch
 
+from .._comm.lifeline import PeerError
+
 FORMAT = 1
 MOST_PARTS = 1 << 20
 SUPERSEDED = "superseded"
@@ -123,7 +125,7 @@ class Folder:
         self._put(key, part, partial(serialize, key, part, content), writer)
 
     def write_copy(self, key: Key, part: int, chunks: Iterable[memoryview], writer: str) -> None:
-        """Keeps the file only if it is intact."""
+        """Keeps the file only if it is intact. A PeerError from `chunks` passes through."""
 
         def copy(file: BinaryIO) -> None:
             file.writelines(chunks)
@@ -152,6 +154,8 @@ class Folder:
         except (OSError, RuntimeError, ValueError) as error:
             with suppress(OSError):
                 draft.unlink()
+            if isinstance(error, PeerError):
+                raise
             # torch hides a failed write behind an error of its own.
             cause = error.__context__ if isinstance(error.__context__, OSError) else error
             raise CheckpointError(f"cannot write {path}: {cause}") from error

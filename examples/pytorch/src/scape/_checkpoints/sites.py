@@ -138,7 +138,7 @@ class Sites:
             try:
                 self.folder.write_copy(key, part, chunks, self.writer)
             except CheckpointError as error:
-                for _ in chunks:  # If it was the stream that failed, the channel is closed.
+                for _ in chunks:
                     continue
                 on_failure(error)
         receiver.finish()

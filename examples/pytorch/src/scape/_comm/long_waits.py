@@ -22,6 +22,12 @@ _waits: set[Wait] = set()
 _is_watched = False
 
 
+def name_peers(peers: Iterable[int]) -> str:
+    ranks = sorted(peers)
+    names = f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
+    return names if ranks else "the other ranks"
+
+
 class Wait:
     """A context manager around one wait. Another thread may call `ranks`, which returns this
     rank, and those whose messages have not arrived, as far as it can tell."""
@@ -58,9 +64,7 @@ class Wait:
             self._rank, missing = self._ranks()
         except (KeyError, RuntimeError, ValueError):  # The group is gone, so the wait will fail.
             return
-        ranks = sorted(missing)
-        names = f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
-        self._awaited = names if ranks else "the other ranks"
+        self._awaited = name_peers(missing)
         text = (
             "scape: rank %d has waited %.0f s for %s; a rank is late, or its link is slow or down"
         )

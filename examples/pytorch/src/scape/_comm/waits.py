@@ -6,6 +6,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -26,7 +27,7 @@ from .connections import (
 )
 from .host.mailbox import Transfer
 from .lifeline import job_ranks, link_of
-from .long_waits import Wait
+from .long_waits import Wait, name_peers
 
 ASK_SECONDS = 1.0  # the interval at which a long wait checks the store for a peer's abort
 
@@ -79,6 +80,17 @@ def _wait_on_host(
         raise
 
 
+def _wait_for_transfer(group: dist.ProcessGroup | None, transfer: Transfer) -> None:
+    """Adds the awaited ranks to a failure, since gloo names only an address."""
+    try:
+        transfer.wait()
+    except dist.DistNetworkError as error:
+        with suppress(KeyError, RuntimeError, ValueError):  # The group may have been destroyed.
+            peers = name_peers(_own_and_missing(group, [transfer])[1])
+            error.args = (f"while waiting for {peers}: {error}",)
+        raise
+
+
 def wait_for(
     group: dist.ProcessGroup | None,
     works: Sequence[Any],
@@ -93,7 +105,9 @@ def wait_for(
         for work in works:
             if on.type == "cuda" and checks_waits(group, on):
                 _wait_on_host(group or dist.group.WORLD, work, on, nccl_timeout)
-            elif link is None or isinstance(work, Transfer):
+            elif isinstance(work, Transfer):
+                _wait_for_transfer(group, work)
+            elif link is None:
                 work.wait()
             else:
                 link.lifeline.run(work.wait)

@@ -17,6 +17,7 @@ from typing import BinaryIO
 
 import torch.distributed as dist
 
+from .failures import explain_errors
 from .side_channel import CHUNKS, RECEIPTS, SideChannel
 
 SLOTS = 16  # The receiver keeps this many receives posted, so that a chunk takes one trip.
@@ -100,16 +101,19 @@ class Receiver:
             self._post(memoryview(mmap.mmap(-1, _HEAD + LONGEST_CHUNK, mmap.MAP_PRIVATE)))
 
     def next_file(self) -> Iterator[memoryview]:
-        """Yields a file's chunks, each valid until the next. The caller must read all of them."""
+        """Yields a file's chunks, each valid until the next. The caller must read all of them.
+        Raises PeerError if the sender is lost."""
         length = -1
         while length:
             slot, work = self._posted.popleft()
-            work.wait()
-            receipt = self._channel.send(bytearray(1), self._peer, RECEIPTS)
+            with explain_errors():
+                work.wait()
+                receipt = self._channel.send(bytearray(1), self._peer, RECEIPTS)
             length = int.from_bytes(slot[:_HEAD], "little")
             yield slot[_HEAD : _HEAD + length]
-            self._post(slot)
-            receipt.wait()
+            with explain_errors():
+                self._post(slot)
+                receipt.wait()
 
     def finish(self) -> None:
         """Call it after the last file."""

@@ -132,7 +132,11 @@ class Server:
 
 class Door(Server):
     """A Server that first lets each guest prove `secret`. Raises ValueError if the port is off
-    loopback and the secret is empty."""
+    loopback and the secret is empty.
+
+    Attributes:
+        stranger: the address of the last guest whose proof was wrong, if any.
+    """
 
     def __init__(self, listener: socket.socket, secret: Secret, serve: Serve) -> None:
         try:
@@ -142,6 +146,7 @@ class Door(Server):
             listener.close()
             raise
         self._secret, self._serve_admitted = secret, serve
+        self.stranger: str | None = None
         self._unproven: dict[socket.socket, float] = {}  # It holds each guest's time of arrival.
         super().__init__(listener, self._admit)
 
@@ -163,6 +168,7 @@ class Door(Server):
         finally:
             self._unproven.pop(connection, None)
         if not secret.has_signed(proof, "guest", ours, theirs):
+            self.stranger = connection.getpeername()[0].removeprefix("::ffff:")
             connection.sendall(STRANGER + bytes(PROOF_BYTES))
         elif _link_refusal(connection):
             connection.sendall(OPEN_LINK + bytes(PROOF_BYTES))

@@ -34,7 +34,7 @@ TRAINERS: dict[str, Callable[[Job, int], Trainer]] = {
 }
 IMPORTS = __name__, "torch._dynamo", "torch.distributed.optim"
 CPU = torch.device("cpu")
-WARM_BYTES_PER_PARAMETER = 48  # Few features allocate more, on two ranks together.
+WARM_BYTES_PER_PARAMETER = 128  # No feature takes more, with its files, on two ranks together.
 
 
 class Cost(NamedTuple):

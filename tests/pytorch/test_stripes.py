@@ -66,9 +66,10 @@ def chosen(rate, round_trip, window):
     comm.connect(pairwise=True)
     box, peers = mailbox_of(group), comm.size - 1
     before, threads_before = set(sockets.connections()), threads()
-    clock = [0.0]
+    clock, tried = [0.0], set()
 
     def exchange(_self, _send, counts, *_):
+        tried.add(box.connections)
         achieved = min(rate / 8, box.connections * peers * window / round_trip)
         clock[0] += (round_trip / 2 + sum(counts) / achieved) * (comm.rank == 1)
         return bool
@@ -78,6 +79,8 @@ def chosen(rate, round_trip, window):
         priming.prime(group, HOST, 10**9)
     if round_trip >= 0.1:  # There, the exchanges' round trips make up the wait at the start.
         assert clock[0] < 35 * round_trip
+    if box.connections * peers * window / round_trip > 2 * rate / 8 and box.connections > 1:
+        assert max(tried) == box.connections
     dist.barrier()
     new = [each for ends, each in sockets.connections().items() if ends not in before]
     assert len(new) == peers * box.connections * (box.connections > 1) <= 64
@@ -98,6 +101,7 @@ def chosen(rate, round_trip, window):
     [
         (2, (1e10, 0.1, 3e6), 27),
         (2, (1e9, 0.2, 3e6), 9),
+        (2, (1e9, 0.1, 3e6), 9),  # 9 fill the link, so 27 get no trial
         (2, (1e8, 0.1, 3e6), 1),
         (2, (1e10, 0.1, 1e8), 1),  # tuned hosts
         (2, (2.5e10, 1e-4, 62500), 9),  # a data centre that limits each flow to 5 Gbit/s

@@ -66,7 +66,7 @@ class gloo_communicator {
   //! Rank 0 turns away a process with another secret, job or size, and the older of two with the
   //! same rank. Only that process gets an argument_error, and rank 0 keeps waiting.
   //!
-  //! The first communicator between machines measures the link, which takes up to 170 round trips.
+  //! The first communicator between machines measures the link, which takes up to 150 round trips.
   //! Throws argument_error for invalid or conflicting arguments, a missing secret, or a long link
   //! to a public address without options.trusted_network. Throws peer_error if a rank does not come
   //! within options.startup_deadline or cannot be reached, and resource_error if descriptors or

@@ -6,10 +6,9 @@
 //!
 //! Stock Linux limits a connection to about 3 MB per round trip, and clouds limit its rate. So
 //! ranks with distant peers time exchanges on 1, 3, 9 and more connections per peer, for as long as
-//! that raises the rate. If it falls, they have overrun the link, and a number in between gets a
-//! trial too. More than the link needs would cost CPU time, since TCP hands a slow connection's
-//! data to the network in small segments. The same messages warm up the connections' congestion
-//! control.
+//! the rate grows nearly as much. More than the link needs would overrun it, and cost CPU time,
+//! since TCP hands a slow connection's data to the network in small segments. The same messages
+//! warm up the connections' congestion control.
 //!
 //! A peer is distant if the link to it is long. In a job without such links, it is distant if it is
 //! on another machine.
@@ -216,24 +215,16 @@ class link_trial {
     for (std::size_t i = 0; i < noise_.size() / 2; ++i) noise_[i] = hash_word(i, 1);
     int count = 1;
     auto rate = warm_up();
-    // Keeps `more` connections if they are worth it, and returns the factor of their rate.
-    auto const try_with = [&](int more) {
-      auto wider = with_connections(more);
-      auto const gain = rate_of_new(*wider, rate, rate * more / count) / rate;
-      if (gain >= least_gain) {
-        engine_ = std::move(wider);
-        count = more;
-        rate *= gain;
-      }
-      return gain;
-    };
     while (count < most_per_peer() && rate * period() * quick_round_trips < most_bytes) {
       auto const more = std::min(growth * count, most_per_peer());
-      auto const gain = try_with(more);
-      if (gain >= least_gain) continue;
-      auto const between = static_cast<int>(std::lround(std::sqrt(count * more)));
-      if (gain < 1 && count > 1 && between > count && between < more) try_with(between);
-      break;
+      auto const factor = static_cast<double>(more) / count;
+      auto wider = with_connections(more);
+      auto const gain = rate_of_new(*wider, rate, rate * factor) / rate;
+      if (gain < least_gain) break;
+      engine_ = std::move(wider);
+      count = more;
+      rate *= gain;
+      if (gain < std::sqrt(factor)) break;  // The link is full.
     }
     std::lock_guard const lock(remembered().mutex);
     remembered().last[has_long_links() ? 1 : 0] = {count, peers_, round_trip_};
@@ -250,11 +241,14 @@ class link_trial {
       bytes = std::min({warm_up_growth * bytes, filling, most_bytes});
     }
   }
-  //! The first exchange on new connections goes to TCP's slow start, and does not count. One that
-  //! has neither the `old` nor the `hoped` rate may have been disturbed.
+  //! The first exchange on new connections goes to TCP's slow start, and does not count, unless
+  //! it uses up the series' time. One that has neither the `old` nor the `hoped` rate may have been
+  //! disturbed.
   double rate_of_new(gloo_engine& engine, double old, double hoped) {
     auto const until = begin_series(engine);
-    time(engine, std::min(period() * hoped, most_bytes), until);
+    auto const first = std::min(period() * hoped, most_bytes);
+    if (auto const cold = time(engine, first, until); cold.is_late)
+      return rate_of(first, cold.seconds);
     auto const bytes = std::min(trial_round_trips * period() * hoped, most_bytes);
     double best = 0;
     for (int attempt = 0; attempt < 3; ++attempt) {

@@ -3,8 +3,9 @@
 
 One connection may not fill such a link: stock Linux limits it to about 3 MB per round trip, and
 without BBR a little packet loss limits it much more. So a gloo group times exchanges on 1, 3, 9
-and more connections per peer, for as long as that raises the rate. More than the link needs would
-cost CPU time, since TCP hands a slow connection's data to the network in small segments.
+and more connections per peer, for as long as the rate grows nearly as much. More than the link
+needs would overrun it, and cost CPU time, since TCP hands a slow connection's data to the network
+in small segments.
 
 A short link between hosts gets the same trial, since clouds limit the rate of each connection.
 
@@ -14,6 +15,7 @@ With messages shorter than the bandwidth-delay product, it measures only a fract
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -169,10 +171,12 @@ class _Primer:
 
     def _try(self, old: float, hoped: float) -> float:
         """Returns the rate of connections that are new. Their first exchange goes to TCP's slow
-        start, and does not count. One that has neither the `old` nor the `hoped` rate may have been
-        disturbed."""
+        start, and does not count, unless it uses up the series' time. One that has neither the
+        `old` nor the `hoped` rate may have been disturbed."""
         best, end = 0.0, time.monotonic() + self._seconds
-        self._time(min(round(self._round_trip * hoped), self._most), end)
+        seconds, is_late = self._time(size := min(round(self._round_trip * hoped), self._most), end)
+        if is_late:
+            return self._rate(size, seconds)
         size = min(round(TRIAL_ROUND_TRIPS * self._round_trip * hoped), self._most)
         for _ in range(2):
             seconds, is_late = self._time(size, end)
@@ -188,16 +192,16 @@ class _Primer:
         per_round_trip = round(rate * self._round_trip / peers / count)
         stripe = min(max(per_round_trip // 8, STRIPE_BYTES[0]), STRIPE_BYTES[1])
         most = min(MOST_CONNECTIONS, self._most // stripe) // peers
-        valid_bytes = self._most
-        while count < most and rate * self._round_trip * QUICK_ROUND_TRIPS < self._most:
+        is_full, quick = False, QUICK_ROUND_TRIPS * self._round_trip
+        while not is_full and count < most and rate * quick < self._most:
             self.use(mailbox, min(GROWTH * count, most), stripe, GROWTH * rate)
-            if mailbox.connections == count:  # The ranks could not open more.
+            if (growth := mailbox.connections / count) == 1:  # The ranks could not open more.
                 break
-            hoped = rate * mailbox.connections / count
-            if (found := self._try(rate, hoped)) < LEAST_GAIN * rate:
-                valid_bytes = MOST_BYTES  # The link is full, so longer exchanges need no more.
-                break
-            count, rate = mailbox.connections, found
+            gain = self._try(rate, rate * growth) / rate
+            if gain >= LEAST_GAIN:
+                count, rate = mailbox.connections, gain * rate
+            is_full = gain < max(math.sqrt(growth), LEAST_GAIN)
+        valid_bytes = MOST_BYTES if is_full else self._most  # A full link suits any length.
         self.use(mailbox, count, stripe, rate)
         return _Plan(count, stripe, valid_bytes, peers, round(1e6 * self._round_trip), rate)
 

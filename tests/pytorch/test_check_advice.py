@@ -104,10 +104,11 @@ def test_the_timeout_covers_the_longest_wait_three_times():
     assert [prediction.timeout_minutes(dense, broadcast) for broadcast in (1, 600)] == [6, 31]
 
 
-def verdict(gigabits, trip, free=(99, 99), ranks_per_node=1, adapts=False):
+def verdict(gigabits, trip, free=(99, 99), ranks_per_node=1, adapts=False, pack=0):
     """For a billion parameters on two nodes."""
     passes, curve = Passes(2, 1), link(gigabits * 1e9 / 8, trip)
     costs = {RECIPE: Cost(2.5e7, 2.5e7, 0, 0.01, 0), SLOW_LINKS: Cost(8e6, 2e6, 0, 0.01, 0)}
+    costs = {sent: cost._replace(pack=pack) for sent, cost in costs.items()}
     times = {d: prediction.sparse_step(passes, costs[d], curve, False) for d in costs}
     ddp = prediction.dense_step(passes, 10**9, curve, 0.01)
     needs = dict(zip(RESIDUALS, [Need(3, 5), Need(2, 5), Need(2, 3), Need(2, 1, 2)]))
@@ -133,6 +134,12 @@ def test_a_slow_link_gets_the_adaptive_recipe_at_the_same_rate():
     first, call, *_ = verdict(0.1, 0.05, adapts=True)
     assert first.startswith("The adaptive recipe hides")
     assert 'lr=lr, betas=betas, recipe="adaptive"' in call
+
+
+def test_the_verdict_blames_background_work_that_outlasts_the_compute():
+    first, *others = verdict(1, 0.05, pack=3)
+    assert "this rank's device limits the step" in first
+    assert "More micro-batches per step would hide it." in others
 
 
 def test_the_verdict_names_the_ranks_of_a_node():

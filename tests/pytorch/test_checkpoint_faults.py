@@ -12,6 +12,7 @@ import sys
 import time
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import scape
@@ -53,6 +54,20 @@ def test_a_corrupt_file_is_named_and_replaced_from_the_other_site(ranks, tmp_pat
             assert step == 4 and are_equal(weights, expected)
             assert all(f"{file} is corrupt" in messages for file in harmed)
         assert all(f.read_bytes() == (tmp_path / "b" / f.name).read_bytes() for f in harmed)
+
+
+def announced_by_a_load(root):
+    with mock.patch("scape._checkpoints.recovery.announce") as announce:
+        assert load(root)[0] == 4
+    return [call.args[0] for call in announce.call_args_list]
+
+
+def test_a_site_without_the_checkpoint_says_where_it_comes_from(ranks, tmp_path):
+    ranks(2, save_at, tmp_path, [4])
+    shutil.rmtree(tmp_path / "a")
+    text = f"{tmp_path / 'a'} lacks step 4, which is fetched from another site"
+    assert ranks(2, announced_by_a_load, tmp_path) == [[text], []]
+    assert ranks(2, announced_by_a_load, tmp_path) == [[], []]
 
 
 def test_no_flipped_bit_changes_what_is_read(tmp_path):

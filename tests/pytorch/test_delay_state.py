@@ -3,7 +3,9 @@
 
 import copy
 import gc
+import sys
 import warnings
+from unittest import mock
 
 import machine
 import pytest
@@ -136,6 +138,9 @@ def warnings_at_the_end(options):
     assert count(lambda optimizer, first: optimizer.deliver()) == 0
     assert count(lambda optimizer, first: optimizer.state_dict()) == 0
     assert count(lambda optimizer, first: optimizer.load_state_dict(first)) == 0
+    for crash, expected in (scape.PeerError("lost"), 0), (KeyError("batch"), 1):
+        with mock.patch.object(sys, "last_value", crash, create=True):
+            assert count(lambda optimizer, first: None) == expected
 
 
 @pytest.mark.parametrize("options", [{}, OVERLAP])

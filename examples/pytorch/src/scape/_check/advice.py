@@ -143,18 +143,22 @@ def verdict(
     if ddp <= AS_GOOD * seconds:
         yield "DDP would be at least as fast, but does not fit the memory."
     name = {SLOW_LINKS: "recipe for slow links", ADAPTIVE: "adaptive recipe"}.get(choice, "recipe")
-    if hides_network(passes, cost, times[timed]):
-        yield f"The {name} hides this network:"
-    else:
+    beside = cost.pack + cost.shard + cost.select
+    if not hides_network(passes, cost, times[timed]):
         yield f"No recipe hides this network; longer steps would. The best is the {name}:"
+    elif beside > passes.seconds:
+        yield f"With the {name}, this rank's device limits the step, and not the network:"
+    else:
+        yield f"The {name} hides this network:"
     yield _call(choice, ranks_per_node, residual, on_nccl)
     yield "lr and betas are your AdamW's. Call deliver() after the last step."
     yield f"A step takes {seconds:.3f} s, which is {ddp / seconds:.1f} times as fast as DDP."
     if adapts:
         yield f"That is at density {timed.density}. A run chooses its own, by the link."
     yield f"Of that, the optimizer's update takes {cost.update:.3f} s on this rank's device."
-    if (beside := cost.pack + cost.shard + cost.select) > passes.seconds:
+    if beside > passes.seconds:
         yield f"The optimizer's background work takes {beside:.3f} s, which outlasts the compute."
+        yield "More micro-batches per step would hide it."
     warm_up = RECIPES[RECIPE_NAMES[choice]]["ramp_steps"]
     why = "wait for the network" if adapts else "send more and wait for the network"
     yield f"The first {warm_up} steps are slower, since they {why}."

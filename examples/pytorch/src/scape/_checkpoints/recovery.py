@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from .. import _core
 from .._comm.error_text import without_prefix
-from .._comm.notices import log
+from .._comm.notices import announce, log
 from .._comm.side_channel import SideChannel, in_background
 from .folder import FIRST_SAVE, SUPERSEDED, CheckpointError, Key, Listing, first_missing
 from .sites import BySite, Sites
@@ -87,6 +87,8 @@ class Recovery:
         if self.key is None:
             has_lost_files = any(each and not is_new for each, is_new in zip(listings, are_new))
             self._expect_nothing_lost(faults, has_lost_files, last)
+        elif sites.is_first and self.key not in self._found[sites.own]:
+            announce(f"{folder.path} lacks step {self.key[1]}, which is fetched from another site")
         self._explain(faults, last)
 
     def fetch(self, parts: Collection[int]) -> None:

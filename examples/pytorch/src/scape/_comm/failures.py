@@ -17,8 +17,8 @@ from .handlers import handler
 from .lifeline import Lifeline, PeerError, job_rank, link_of
 
 _PEER = (
-    "another rank is gone or late, or does not make this call, which all have to; regroup "
-    "the others, or save their state and start all again"
+    "another rank is gone or late, or does not make this call, which all have to; restart "
+    "all ranks from a checkpoint, or save the others' state or regroup them"
 )
 # Maps patterns in an error's text to explanations of a failure on this rank. The first match wins.
 _LOCAL_CAUSES = {

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import sys
 import warnings
 import weakref
 from collections.abc import Callable
@@ -20,6 +21,7 @@ import torch.distributed as dist
 from .._comm import launch_order
 from .._comm.communicator import Communicator, explain_errors
 from .._comm.kernel_watch import KernelWatch
+from .._comm.lifeline import PeerError
 from .._comm.private_groups import PrivateGroups
 from .._comm.through_first import ThroughFirst
 from .._comm.transport import is_staged
@@ -48,7 +50,8 @@ def _shut_down_after_tails(shutdown: Callable[..., None], group: dist.ProcessGro
 
 
 def _warn_of_lost_step(process: int) -> None:
-    if process == os.getpid():
+    """A script that ends with a PeerError can no longer follow this advice."""
+    if process == os.getpid() and not isinstance(getattr(sys, "last_value", None), PeerError):
         warnings.warn(
             "scape: an optimizer with delay=1 is gone, and the weights lack its last step; call "
             "deliver() on all ranks after that step, or save the optimizer's state",

@@ -34,6 +34,7 @@ thread_local std::vector<MPI_Request> cancelled;  // until MPI_Test completes th
 thread_local int cancellations = 0;
 thread_local MPI_Comm watched = MPI_COMM_NULL;  // until it is freed
 thread_local int longest_send = 0;
+thread_local bool stalls_next_test = false;
 }  // namespace
 
 //! Replaces the library's function through MPI's profiling interface.
@@ -43,6 +44,7 @@ int MPI_Cancel(MPI_Request* request) {
   return PMPI_Cancel(request);
 }
 int MPI_Test(MPI_Request* request, int* flag, MPI_Status* status) {
+  if (std::exchange(stalls_next_test, false)) std::this_thread::sleep_for(std::chrono::seconds(1));
   auto const tested = *request;
   int const code = PMPI_Test(request, flag, status);
   if (*flag != 0) std::erase(cancelled, tested);
@@ -208,8 +210,7 @@ void abort_during_send(mpi_operations& comm, std::span<std::byte const> message)
 
 //! Runs collectives until `done` holds on all ranks. Returns false if it never does.
 template <class F>
-bool eventually(F const& done) {
-  comm_t comm;
+bool eventually(F const& done, comm_t comm = comm_t()) {
   for (int i = 0; i < 10'000; ++i) {
     if (std::ranges::count(gather(ctx, comm, done() ? 1 : 0), 0) == 0) return true;
     std::this_thread::sleep_for(1ms);
@@ -237,6 +238,24 @@ TEST_CASE("a failed send holds only its own buffer, and only until the peer has 
   watched = handle;
   comm.reset();
   CHECK(eventually([&] { return watched == MPI_COMM_NULL && !detail::is_held_by_mpi(message); }));
+}
+
+TEST_CASE("a rank that stalls while it winds up a failed communicator soon goes on with that") {
+  if (world_size() < 2) return;
+  comm_t later;
+  host_buffer buffer(long_message);
+  std::ranges::fill(buffer.bytes(), std::byte{7});
+  auto comm = std::make_unique<comm_t>();
+  watched = comm->native_handle();
+  abort_during_send(*comm, buffer.bytes());
+  if (world_rank() == 0) {
+    comm.reset();
+    stalls_next_test = true;
+    detail::mpi_cleanup::flush();
+  }
+  MPI_Barrier(MPI_COMM_WORLD);
+  comm.reset();
+  CHECK(eventually([] { return watched == MPI_COMM_NULL; }, std::move(later)));
 }
 
 TEST_CASE("no peer makes MPI read a failed send from memory that the caller may have freed") {

@@ -158,8 +158,8 @@ class mpi_cleanup final : public memory_holder {
     static auto* const only = new mpi_cleanup;
     return *only;
   }
-  //! Advances all remains, unless that would take over a hundredth of the time. It costs one load
-  //! in a process without a failure.
+  //! Advances all remains once a second, or as often as takes a hundredth of the time. It costs one
+  //! load in a process without a failure.
   static void poll() noexcept {
     if (mpi_memory_holder.load() == nullptr) return;
     auto& self = instance();
@@ -242,7 +242,9 @@ class mpi_cleanup final : public memory_holder {
       free_host_block(block.data());
       return true;
     });
-    next_poll_ = start + 100 * (clock::now() - start);
+    // Without the limit, one stall of this process would postpone the rest for minutes.
+    auto const now = clock::now();
+    next_poll_ = now + std::min<clock::duration>(99 * (now - start), std::chrono::seconds(1));
   }
 
   //! Returns the lowest part of `bytes` that a message uses, or an empty span. The default ignores

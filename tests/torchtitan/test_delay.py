@@ -17,7 +17,7 @@ def restarts(folder, layout):
     train(config, DELAYED, until=2, checkpointer=checkpointer("run", 2))
     config.checkpointer = checkpointer("run", 2, load_only=True)
     assert distance(train(config, DELAYED), whole) == 0
-    assert distance(train(config, SPARSE), plain) == 0
+    assert distance(train(config, {**SPARSE, "delay": 0}), plain) == 0
 
 
 def test_restarts_with_and_without_the_delay(launch):

@@ -63,7 +63,7 @@ cost_model          bench/scaling/
 convergence         bench/@(convergence|ladder|rotation)/
 convergence_extras  bench/time_to_loss/ bench/convergence/train_gpt
 step_timer          bench/@(__init__|exchange/|features/|hooks/|step/*.py)
-frameworks_extras   bench/paci/
+frameworks_extras   bench/paci/ bench/studies/README.md
 # No test runs these benchmarks, so they are only linted.
 lint_changed        bench/@(check|finetune|schedules|waits).py bench/checkpoint/*.py
 END

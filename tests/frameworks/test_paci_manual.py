@@ -74,7 +74,7 @@ def test_the_program(tmp_path, rotates):
 
 def test_the_benchmark_runs():
     """At a size that makes its figures meaningless."""
-    benchmark = commands_with("bench.paci")
+    benchmark = commands_with("bench.paci", ROOT / "bench/studies/README.md")
     small = "--stages 2 --windows 2 --micro-batches 4 --forward-ms 1 --width 64 --tokens 128"
     log = shell(f"{benchmark.code.split('#')[0]} {small}", ROOT)
     rows = [line.split() for line in log.splitlines() if not line.startswith("window")]

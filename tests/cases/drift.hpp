@@ -33,6 +33,11 @@ inline constexpr std::int64_t frozen_at = 256, bias_at = 272, model_size = 288;
 inline constexpr auto of_rates = "learning rates or weight decays of this rank";
 inline constexpr auto of_weights = "the weights of this rank";
 
+//! Counts the warnings, except that of a slow delayed step, which depends on the machine's load.
+inline auto steady_warnings() {
+  return warning_log::count() - warning_log::count("a delayed step's transfers over NCCL take");
+}
+
 inline layout model(int ranks) {
   return {
       model_size,
@@ -86,7 +91,7 @@ TEST_CASE_TEMPLATE("an edit of one rank's weight is reported once, within 32 ste
       if (comm.rank() == 1) r.weights[model_size - 1] += 1e-3F;
       r.train_and_wait(32);
     });
-    CHECK(log.count() == 2);
+    CHECK(steady_warnings() == 2);
     CHECK(log.count("[rank 0 of 2]: the weights of this rank and of rank 1") == 1);
     CHECK(log.count("[rank 1 of 2]: the weights of this rank and of rank 0") == 1);
   }
@@ -107,7 +112,7 @@ TEST_CASE_TEMPLATE("another rate or decay in a single step is reported", B, COMM
       r.groups = usual;
       r.train_and_wait(1);
     });
-    CHECK(log.count() == 2);
+    CHECK(steady_warnings() == 2);
     CHECK(log.count(of_rates) == 2);
   }
 }
@@ -126,7 +131,7 @@ TEST_CASE_TEMPLATE("a hierarchy compares its nodes, and the ranks within each", 
       if (ranks.rank() == 3) r.weights[model_size - 1] += 1;
       r.train_and_wait(6);
     });
-    CHECK(log.count() == 8);
+    CHECK(steady_warnings() == 8);
     CHECK(log.count(of_rates) == 4);
     CHECK(log.count(
               "[rank 2 of 4]: the learning rates or weight decays of this rank and of rank 3") ==

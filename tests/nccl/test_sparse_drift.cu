@@ -49,8 +49,8 @@ TEST_CASE("ranks that replay a graph are compared too") {
       }
       r.opt.synchronize();
     });
-    CHECK(log.count() == (edits ? 2 : 0));
-    CHECK(log.count(of_weights) == log.count());
+    CHECK(steady_warnings() == (edits ? 2 : 0));
+    CHECK(log.count(of_weights) == steady_warnings());
   }
 }
 

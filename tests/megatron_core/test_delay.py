@@ -13,7 +13,7 @@ from scape.integrations.megatron import get_megatron_optimizer
 from small_gpt import EXPERTS, OVERLAP, Run, start
 
 pytestmark = pytest.mark.slow
-PLAIN = {"density": 0.1, "ramp_steps": 2}
+PLAIN = {"density": 0.1, "ramp_steps": 2, "delay": 0}  # or a load would keep the saved delay
 DELAYED = {**PLAIN, "delay": 1}
 
 

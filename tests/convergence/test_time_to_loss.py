@@ -40,7 +40,7 @@ def test_the_plot_tells_scapes_wire_formats_apart():
     axes = Figure().subplots()
     draw_link(axes, "slow", {Trial(run, "slow", 1, 1, 10): record for run in runs}, highest=4.5)
     styles = {line.get_label(): line.get_linestyle() for line in axes.lines}
-    assert styles == {"scape": "-", "scape, ternary": "-."}
+    assert styles == {"scape": "-", "scape, slow_links": "-."}
 
 
 WITHOUT_MATPLOTLIB = """

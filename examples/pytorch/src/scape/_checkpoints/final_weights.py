@@ -10,10 +10,12 @@ residuals.
 from __future__ import annotations
 
 import json
+import threading
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -23,7 +25,6 @@ import torch.distributed as dist
 
 from .. import _core
 from .._comm import standalone
-from .._comm.collectives import objects_of
 from .._comm.lifeline import PeerError
 from .._comm.notices import log
 from .._comm.pages import host_copies
@@ -186,6 +187,8 @@ def _deliver(header: dict[str, Any], b: int, weights: list[torch.Tensor], parts:
     options = {k: v for k, v in notes["settings"].items() if k not in ("recipe", "delay_start")}
     options.update(delay=0, lag=Record(parts["0"]).header["lag"], ranks_per_node=size)
     options["buckets"] = header["buckets"][b] or None
+    # No rank may close its connections before all have finished, which no collective can ensure.
+    finished = threading.Barrier(size)
 
     def run(rank: int) -> None:
         groups = [{**saved, "params": [], "param_names": []} for saved in notes["groups"]]
@@ -206,7 +209,11 @@ def _deliver(header: dict[str, Any], b: int, weights: list[torch.Tensor], parts:
             packed = torch.optim.Optimizer.state_dict(optimizer)["param_groups"]
             optimizer.load_state_dict({"state": {0: {KEY: parts}}, "param_groups": packed})
             optimizer.deliver()
-            objects_of(ranks, None)  # No rank may close its connections before all have finished.
+            with suppress(threading.BrokenBarrierError):  # Another rank then has the error.
+                finished.wait()
+        except BaseException:
+            finished.abort()
+            raise
         finally:
             standalone.close(ranks)
 

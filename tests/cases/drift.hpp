@@ -154,7 +154,8 @@ void check_second_save(Run& r, int rank, std::filesystem::path const& path, std:
   if (why == nullptr) return save();
   for (int again = 0; again < 2; ++again) CHECK(raises<checkpoint_error>(save, {why}));
   CHECK(folder.sets() == sound);
-  CHECK(folder.load(r.opt.context(), r.opt, r.weights).value().set == sound.back());
+  auto const loaded = folder.load(r.opt.context(), r.opt, r.weights);
+  CHECK((loaded.has_value() && loaded->set == sound.back()));
   r.train_and_wait(1);
   save();
 }

@@ -104,6 +104,8 @@ class mpi_remains {
     std::unique_ptr<std::byte[]> discarded;
   };
 
+  // NOLINTBEGIN(clang-analyzer-optin.mpi.MPI-Checker): it does not know that MPI_Test ends requests
+
   //! Sends the release if that is safe by now, and returns whether it has left.
   bool release(peer& to) noexcept {
     auto const is_unsafe = [&](message const& each) {
@@ -140,6 +142,8 @@ class mpi_remains {
     }
     return false;
   }
+
+  // NOLINTEND(clang-analyzer-optin.mpi.MPI-Checker)
 
   MPI_Comm comm_;
   bool owner_;

@@ -70,9 +70,11 @@ class Recorder(Callback):  # type: ignore[misc]
         if self.sparse:
             report = context.optimizer.optimizer.report()
             if self.before_load and not report["density"]:
-                # A step that was in flight at the save reports no bytes. It counts like the last.
-                report = self.before_load
-            record.update(bytes=report["bytes"], density=report["density"])
+                # A step that was in flight at the save reports neither its bytes nor its density.
+                # The total needs the bytes, so it takes those of the last step.
+                record.update(bytes=self.before_load["bytes"])
+            else:
+                record.update(bytes=report["bytes"], density=report["density"])
         if dist.get_rank() == 0:
             log.append(self.path, step=context.train_state.iteration + 1, **record)
 

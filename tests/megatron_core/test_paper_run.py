@@ -79,7 +79,8 @@ def test_the_tiny_experiment_trains_resumes_and_reports(ranks, tmp_path, monkeyp
     gpt.tracker.write_text("3")
     (gpt.checkpoints / "latest_train_state.pt").unlink()  # Megatron prefers it to the tracker
     paper("--models gpt --densities recommended")
-    assert results(gpt) == whole  # with dropout
+    # The run has dropout. Step 4 reports on step 3, whose density the checkpoint does not hold.
+    assert results(gpt) == [(*row[:3], None) if row[0] == 4 else row for row in whole]
 
     for run in (gpt, *llamas):
         losses = [loss for _, loss, _, _ in results(run) if loss]

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from manual_blocks import manual_blocks
 from reference import DENSE, SPARSE, flat, loss, mlp, ours
-from regrouping import Member, connect, fails
+from regrouping import TIMEOUT, Member, connect, everyone, fails
 from scape import _frameworks
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -333,7 +333,7 @@ def resources() -> tuple[int, ...]:
 
 
 def leaks(options: dict[str, Any], rounds: int) -> None:
-    member, used = Member({**SPARSE, "delay_start": 0, **options}), []
+    member = Member({**SPARSE, "delay_start": 0, **options})
     gc.disable()  # a state is too large to wait for it
     for i in range(rounds):
         engine = weakref.ref(member.optimizer._replica.parameter_sets[0].comm.memory)
@@ -346,12 +346,19 @@ def leaks(options: dict[str, Any], rounds: int) -> None:
             assert fails(partial(member.train, 3))
         elif i % 3 == 2 and member.regroup([0, 1], leave=dist.get_rank() == 0):
             member.train(dist.get_rank())
-        if i in (3, rounds - 1):
+        if i == 3:
             member.optimizer.deliver()
-            used.append(resources())
-    (threads, files, objects), after = used
-    print(used)
-    assert after[0] <= threads + 4 and after[1] <= files and after[2] < objects + 200  # 4 may idle
+            threads, files, objects = resources()
+    member.optimizer.deliver()
+
+    # A wait that a death has cut off in mid-message holds gloo's files until the group's timeout.
+    deadline = time.monotonic() + TIMEOUT.total_seconds() + 10
+    while True:
+        now = resources()  # Four threads may be idle.
+        is_clean = now[0] <= threads + 4 and now[1] <= files and now[2] < objects + 200
+        assert is_clean or time.monotonic() < deadline, ((threads, files, objects), now)
+        if all(everyone(is_clean)):
+            return
 
 
 @pytest.mark.parametrize("swallows", [False, True])

@@ -106,6 +106,7 @@ def numbers_of_ranks():
     saved.expect_in(saved.whole, process_group=three, kind=scape.SparseAdamS, **LAST)
 
     everything = [Saved(process_group=three, **LAST)]
+    del everything[0].own  # Rank 0 alone cannot pickle its part.
     dist.broadcast_object_list(everything)
     everything[0].expect_in(everything[0].whole, **NODES, **OVERLAP)
 

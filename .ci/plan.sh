@@ -47,7 +47,6 @@ torchft              3/4    100  tests/torchft/!(test_*)$ docs/pytorch/member
 soak                 3/6    200  tests/torchft/@(soak_|test_soak|namespaces)
 torchtitan           3/4     90  tests/torchtitan/!(test_*)$ docs/combinations \
                                  tests/fixtures/*/torchtitan/ tests/pytorch/released_runs
-migrations_gpu       4/6     40
 frameworks_gpu       2/8    140
 megatron_gpu         4/8    110
 torchft_gpu          5/8     40

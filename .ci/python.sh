@@ -177,7 +177,6 @@ on_gpus() {
 }
 
 pytorch_gpu() { on_gpus pytorch 24; }
-migrations_gpu() { on_gpus migrations 12; }
 frameworks_gpu() { on_gpus frameworks 12; }
 megatron_gpu() { on_gpus megatron_core 12; }
 torchft_gpu() { on_gpus torchft 6; }

@@ -23,7 +23,8 @@ from collective_log import COLLECTIVES, logged
 from forking import TIMEOUT
 from manual_blocks import manual_blocks
 from reference import equal_on_all_ranks, mlp, ours, train
-from scape._comm import aborts, routes, topology
+from scape._comm import aborts, routes, standalone, topology
+from scape._comm.communicator import Communicator
 from scape._comm.node import NodeCommunicator
 from scape._comm.transport import is_staged
 from torch import nn
@@ -238,6 +239,43 @@ def test_over_sockets_no_survivor_waits_for_the_timeout(ranks):
 
 def test_a_timeout_ends_the_kernels_of_all_groups(ranks):
     kill(ranks, SHARED_MEMORY, DELAYED, (COLLECTIVES, 3), "timeout")
+
+
+def connect_alone(is_standalone, ending, collective):
+    """Rank 1 never makes the group's first call, within which NCCL connects."""
+    device, store = machine.device(), dist.distributed_c10d._get_default_store()
+    timeout = timedelta(seconds=10) if ending == "timeout" else TIMEOUT
+    if is_standalone:
+        place = dist.PrefixStore("alone", store), dist.get_rank(), 2
+        group = standalone.connect(*place, device, timeout)
+    else:
+        group = dist.new_group(timeout=timeout, device_id=device)
+    if dist.get_rank() == 0:
+        if ending == "abort":
+            threading.Timer(1, aborts.abort, [group, device, "a test"]).start()
+        sent = torch.ones(2, device=device)
+        tensors = [sent] if collective is dist.all_reduce else [torch.empty_like(sent), sent]
+        with pytest.raises(scape.PeerError, match="aborted|timed out|is closed"):
+            Communicator(group, device).run(collective, *tensors)
+        store.set("has failed", "")
+    store.get("has failed")
+    aborts.abort(group, device, "a test")
+    dist.all_reduce(ones := torch.ones(1, device=device))
+    return ones.item()
+
+
+@pytest.mark.parametrize(
+    ("is_standalone", "ending", "collective"),
+    [
+        (True, "abort", dist.all_reduce),
+        (True, "timeout", dist.all_to_all_single),
+        (False, "abort", dist.all_to_all_single),
+        (False, "timeout", dist.all_reduce),
+    ],
+)
+def test_a_peer_that_never_connects_is_an_error(ranks, is_standalone, ending, collective):
+    ranks = on_machines(ranks, SOCKETS, **({} if is_standalone else SURVIVING))
+    assert ranks(2, connect_alone, is_standalone, ending, collective) == [2, 2]
 
 
 def in_an_aborted_node(collective, is_dead):

@@ -4,14 +4,20 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from functools import partial
 
 import torch
 import torch.distributed as dist
 
-from .connections import abort_together, backend_of, is_aborted
+from .._torch import c10d
+from .connections import abort_together, backend_of, is_aborted, starting
 from .error_text import without_prefix
+from .handlers import handler
 from .lifeline import link_of
+from .long_waits import Deadline
+
+_NOT_STARTED = "a collective has timed out while NCCL was connecting to another rank"
 
 _families: weakref.WeakKeyDictionary[object, set[dist.ProcessGroup]] = weakref.WeakKeyDictionary()
 
@@ -30,3 +36,24 @@ def abort(group: dist.ProcessGroup, device: torch.device, error: object) -> None
     elif not is_aborted(backend_of(group, device)):
         groups = {group}.union(*(each for each in _families.copy().values() if group in each))
         abort_together(backend_of(each, device) for each in groups)
+
+
+@handler
+def starting_in_time(group: dist.ProcessGroup | None, device: torch.device) -> Iterator[None]:
+    """Like starting(), but at the group's timeout it aborts the group and raises DistNetworkError.
+    NCCL connects within a start, without a timeout, and torch times only what has started."""
+    if device.type != "cuda":
+        yield
+        return
+    deadline = Deadline(
+        lambda: c10d.group_timeout(group, device).total_seconds(),
+        partial(abort, group or dist.group.WORLD, device, _NOT_STARTED),
+    )
+    try:
+        with deadline, starting(group, device):
+            yield
+    except dist.DistNetworkError:
+        if not deadline.has_expired:
+            raise
+    if deadline.has_expired:
+        raise dist.DistNetworkError(_NOT_STARTED)

@@ -16,8 +16,7 @@ import torch.distributed as dist
 
 from .._torch import c10d, internals
 from . import channels, plain, routes
-from .aborts import abort
-from .connections import starting
+from .aborts import abort, starting_in_time
 from .failures import explain_errors as explain_errors
 from .failures import guarded
 from .grouped import Grouping
@@ -176,11 +175,11 @@ class Communicator:
         with self._tuning(collective, length.bit_length()), guarded(group):
             if link_of(group) is not None or (self.nccl and checks_waits(group, on)):
                 expect_working(group, on)
-                with starting(group, on):
+                with starting_in_time(group, on):
                     work = collective(*args, group=group, async_op=True)
                 wait_for(group, [work], on)
             else:
-                with starting(group, on):
+                with starting_in_time(group, on):
                     collective(*args, group=group)
 
     def allocate(self, size: int) -> int:
@@ -519,7 +518,7 @@ class Communicator:
         """In a batch, because for a plain send NCCL may make and keep a communicator per pair."""
         operation = dist.P2POp(start, tensor, self.global_rank(peer), self.group)
         with self._tuning(start, peer), guarded(self.group):
-            with starting(self.group, tensor.device):
+            with starting_in_time(self.group, tensor.device):
                 works = dist.batch_isend_irecv([operation])
             wait_for(self.group, works, tensor.device)
 

@@ -8,7 +8,7 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import cache
 from itertools import product
@@ -18,14 +18,16 @@ import torch
 import torch.distributed as dist
 
 from .._torch import c10d
+from .handlers import handler
 from .host.descriptors import Handle, hang_up, opened
 
 # No message has this tag or the next ones, so a receive with them times out; see disconnect().
 CUT_TAG = 0x5CA9E200
 NCCL_CUDA_ERROR, NCCL_IN_PROGRESS = 1, 7
 # How long an abort waits for another thread that is starting a collective. A start that takes
-# longer is blocked on a peer, and only the abort can end it.
+# longer is blocked on a peer, as when NCCL connects for a new kind of collective.
 START_SECONDS = 2.0
+REVOKE_SECONDS = 20.0  # NCCL sleeps for seconds between two tries to connect.
 _ABORTED_KEY = "scape/aborted"
 
 
@@ -88,18 +90,43 @@ def _expect_open(backend: Any) -> None:
         raise dist.DistNetworkError(f"NCCL's communicator has failed: {error}")
 
 
-@contextmanager
+@handler
 def starting(group: dist.ProcessGroup | None, device: torch.device) -> Iterator[None]:
     """Wraps the start of an NCCL collective. A concurrent abort waits for the block to end, and
-    entering it after an abort raises DistNetworkError.
+    entering it after an abort raises DistNetworkError, as does a start that the abort has ended.
     """
-    if device.type != "cuda":
-        yield
-        return
     backend = backend_of(group, device)
     with _access_to(backend).starting:
         _expect_open(backend)
-        yield
+        try:
+            yield
+        except RuntimeError as error:
+            if is_aborted(backend):
+                raise dist.DistNetworkError("NCCL's communicator was aborted") from error
+            raise
+
+
+def _await_start(backend: Any, seconds: float) -> bool:
+    """Waits until no other thread is starting a collective. Returns False at the time limit."""
+    lock = _access_to(backend).starting
+    if has_ended := lock.acquire(timeout=seconds):
+        lock.release()
+    return has_ended
+
+
+def _revoke(backends: Sequence[Any]) -> None:
+    """Makes the blocked starts of torch's newer NCCL backends fail. Their abort() cannot, because
+    it needs a mutex that the start holds. NCCL has this call since 2.28."""
+    if not (backends and hasattr(_nccl(), "ncclCommRevoke")):
+        return
+    # Within a group call, NCCL only sets the abort flags. The call's end stops the proxy threads
+    # and clears the flags, so the starts must have seen them by then.
+    _nccl().ncclGroupStart()
+    for backend in backends:
+        _nccl().ncclCommRevoke(ctypes.c_void_p(c10d.nccl_communicator(backend)), 0)
+    for backend in backends:
+        _await_start(backend, REVOKE_SECONDS)
+    _nccl().ncclGroupEnd()
 
 
 def abort_together(backends: Iterable[Any]) -> None:
@@ -116,9 +143,10 @@ def abort_together(backends: Iterable[Any]) -> None:
             if access.store is not None:
                 with suppress(RuntimeError):  # if the store is down, the peers notice that instead
                     access.store.set(_ABORTED_KEY, "1")
-            if access.starting.acquire(timeout=START_SECONDS):
-                access.starting.release()
-        if len(living) < 2 or not all(c10d.is_nccl2(type(backend)) for backend in living):
+        newer = [backend for backend in living if c10d.is_nccl2(type(backend))]
+        if not all(_await_start(backend, START_SECONDS) for backend in living):
+            _revoke(newer)
+        if len(living) < 2 or newer != living:
             run_together([backend.abort for backend in living])
             return
         # Backends that were split from one parent share a mutex, so threads would abort them one at

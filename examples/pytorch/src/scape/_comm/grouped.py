@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from .._torch import c10d
-from .connections import starting
+from .aborts import starting_in_time
 
 
 def all_gather_each(
@@ -61,13 +61,13 @@ class _Launch:
     def start(self) -> None:
         starts, self.unstarted = self.unstarted, []
         if len(starts) == 1:
-            with starting(self._group, self._device):
+            with starting_in_time(self._group, self._device):
                 self.works = [starts[0]()]
         elif starts:
             # torch coalesces all-gathers with a dedicated call, for which the device must be None.
             device = None if starts[0].func is dist.all_gather_into_tensor else self._device
             coalescing = c10d.coalescing(self._group, device, async_ops=True)
-            with starting(self._group, self._device), coalescing as manager:
+            with starting_in_time(self._group, self._device), coalescing as manager:
                 for start in starts:
                     start()
             self.works = manager.works
@@ -96,7 +96,7 @@ class Grouping:
 
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
         self._new_launch = partial(_Launch, group, device)
-        self._starting = partial(starting, group, device)
+        self._starting = partial(starting_in_time, group, device)
         self._open = _OpenBatch()
 
     @contextmanager

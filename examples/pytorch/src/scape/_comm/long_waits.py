@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Logs a wait for other ranks that takes long, while it lasts and when it ends.
+"""Logs a wait for other ranks that takes long, or ends it at a deadline.
 
 A thread that waits in gloo cannot wake up to do so, since a timeout closes the connections. So one
 further thread looks at all waits now and then.
@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
@@ -18,7 +19,7 @@ from .notices import log
 LONG_SECONDS, POLL_SECONDS, SUSPENDED_SECONDS = 10.0, 0.5, 2.0
 
 _lock = threading.Lock()
-_waits: set[Wait] = set()
+_waits: set[_Watched] = set()
 _is_watched = False
 
 
@@ -28,13 +29,8 @@ def name_peers(peers: Iterable[int]) -> str:
     return names if ranks else "the other ranks"
 
 
-class Wait:
-    """A context manager around one wait. Another thread may call `ranks`, which returns this
-    rank, and those whose messages have not arrived, as far as it can tell."""
-
-    def __init__(self, ranks: Callable[[], tuple[int, Iterable[int]]]) -> None:
-        self._ranks, self._rank = ranks, 0
-        self._begin, self._awaited = time.monotonic(), ""
+class _Watched(ABC):
+    """A context manager, within which the watching thread calls check() now and then."""
 
     def __enter__(self) -> None:
         global _is_watched
@@ -48,6 +44,35 @@ class Wait:
     def __exit__(self, failure: object, *_: object) -> None:
         with _lock:
             _waits.discard(self)
+
+    @abstractmethod
+    def check(self) -> None:
+        """Must not block."""
+
+
+class Deadline(_Watched):
+    """Calls `expire` on a new thread, once the block has lasted longer than `seconds()`."""
+
+    def __init__(self, seconds: Callable[[], float], expire: Callable[[], None]) -> None:
+        self._seconds, self._expire = seconds, expire
+        self._begin, self.has_expired = time.monotonic(), False
+
+    def check(self) -> None:
+        if not self.has_expired and time.monotonic() - self._begin > self._seconds():
+            self.has_expired = True
+            threading.Thread(target=self._expire, name="scape-watch", daemon=True).start()
+
+
+class Wait(_Watched):
+    """Logs one wait, while it lasts and when it ends. Another thread may call `ranks`, which
+    returns this rank, and those whose messages have not arrived, as far as it can tell."""
+
+    def __init__(self, ranks: Callable[[], tuple[int, Iterable[int]]]) -> None:
+        self._ranks, self._rank = ranks, 0
+        self._begin, self._awaited = time.monotonic(), ""
+
+    def __exit__(self, failure: object, *_: object) -> None:
+        super().__exit__(failure)
         # After a failure, the error tells the rest.
         if self._awaited and failure is None:
             text = "scape: rank %d's wait for %s has ended after %.0f s"

@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from .._torch import c10d
 from .._torch.patches import Patch, wrap_with_siblings
-from .connections import starting
+from .aborts import starting_in_time
 from .failures import guarded
 from .lifeline import link_of, links
 from .waits import expect_working, wait_for
@@ -54,6 +54,6 @@ def _start_collective(start: Any, group: dist.ProcessGroup, *args: Any, **kwargs
         options.asyncOp = True  # torch.distributed then waits through _Work.wait()
     with guarded(group):
         expect_working(group, link.device)
-        with starting(group, link.device):
+        with starting_in_time(group, link.device):
             work = start(group, *args, **kwargs)
     return None if work is None else _Work(group, work)

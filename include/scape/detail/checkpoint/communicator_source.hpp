@@ -132,6 +132,7 @@ class communicator_source {
     run_exchange(who_, ctx_, *comm_, traffic, round_bytes_).run([&](auto const& piece, auto part) {
       received[at(piece.source)].append(reinterpret_cast<char const*>(part.data()), part.size());
     });
+    // NOLINTNEXTLINE(clang-analyzer-core.StackAddressEscape): ~guarded_memory() unlinks it
     return received;
   }
 

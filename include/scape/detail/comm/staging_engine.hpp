@@ -99,6 +99,7 @@ class staging_engine {
     std::unique_lock guard(mutex_);
     await_ended(guard, queued_);
     if (failure_) std::rethrow_exception(failure_);
+    // NOLINTNEXTLINE(clang-analyzer-core.StackAddressEscape): ~guarded_memory() unlinks it
     grow(bytes);
   }
 

@@ -275,6 +275,9 @@ def test_replicas_of_two_ranks_come_and_go_whole(fleet, how):
 
 def resources():
     gc.collect()
+    for thread in threading.enumerate():
+        if thread.name == "scape-watch":  # It ends at its next look at the waits.
+            thread.join(10)
     status = dict(line.split(":") for line in Path("/proc/self/status").read_text().splitlines())
     waiters = sum(thread.name == "scape-wait" for thread in threading.enumerate())
     return {
@@ -286,7 +289,7 @@ def resources():
 
 
 def regroup_often(replica, log, options, **arguments):
-    """Every other change follows a failure."""
+    """Every other change follows a failure. Counts once after 10 changes, and always after 60."""
     model = network(2048)
     optimizer = scape.SparseAdamW(model.parameters(), model=model, ramp_steps=0, **options)
     member, changes = Membership(optimizer, **arguments), 0
@@ -296,7 +299,7 @@ def regroup_often(replica, log, options, **arguments):
         elif member.size == 2 and changes in (10, 60) and due:
             time.sleep(0.2)
             log(event="count", **resources())
-            due = None
+            due = changes == 60
         elif member.size == 2 and replica.number == 0 and changes < 60 and member.step % 3 == 0:
             if changes % 2:
                 scape._comm.standalone.close(member.group)
@@ -312,13 +315,23 @@ def regroup_often(replica, log, options, **arguments):
     "options", [{}, pytest.param(DELAYED, marks=pytest.mark.slow)], ids=["plain", "delayed"]
 )
 def test_fifty_changes_leak_nothing(fleet, options):
-    for replica in [fleet.start(script=regroup_often, options=options) for _ in range(2)]:
-        until(lambda: len(replica.events("count")) == 2 or replica.events("error"), "it counts")  # noqa: B023
-        before, after = replica.events("count")
+    def check(replica):
+        until(lambda: len(replica.events("count")) >= 2 or replica.events("error"), "it counts")
+        before, after, *_ = replica.events("count")
         print(before, after)
-        assert after.threads <= before.threads and after.files <= before.files
         assert after.waiters <= 4
         assert after.kilobytes - before.kilobytes < 4000  # one optimizer has 1000
+
+        def is_clean():
+            last = replica.events("count")[-1]
+            return last.threads <= before.threads and last.files <= before.files
+
+        # A wait that a failure has cut off in mid-message holds gloo's files until the timeout.
+        until(is_clean, "it has no more threads and files than before")
+
+    replicas = [fleet.start(script=regroup_often, options=options, timeout=40) for _ in range(2)]
+    for replica in replicas:
+        check(replica)
 
 
 def linger(replica, log, **arguments):

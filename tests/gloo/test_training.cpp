@@ -123,6 +123,8 @@ bool survive(std::string const& address, std::string const& with_newcomer, int r
     if (round == 0) first = {};
   }
   usage const last;
+  // A rank that left now would close a connection that the other has yet to count.
+  static_cast<void>(gather({}, now->comm, rank));
   std::printf("rank %d: heap %+td bytes, descriptors %+td, threads %+td\n", rank,
               static_cast<std::ptrdiff_t>(last.heap - first.heap),
               last.descriptors - first.descriptors, last.threads - first.threads);

@@ -41,7 +41,17 @@ cuda_headers_extras() {
   compile_cuda_headers "${headers[@]}"
 }
 
-# Compiles and links against the oldest supported CUDA and NCCL. Nothing is run.
+# build_with_cuda <folder in build> <nvcc> <host compiler> <NCCL's folder> <flags of nvcc>
+# It compiles and links what users do. Nothing is run.
+build_with_cuda() {
+  "$2" --version | grep release
+  ln -sf libnccl.so.2 "$4/lib/libnccl.so"
+  cmake -S tests/cuda_versions -B "build/$1" -G Ninja -DCMAKE_CUDA_ARCHITECTURES=90-real \
+    "-DCMAKE_CUDA_COMPILER=$2" "-DCMAKE_CUDA_HOST_COMPILER=$3" "-DNCCL_ROOT=$4" "-DCMAKE_CUDA_FLAGS=$5"
+  cmake --build "build/$1" --parallel "$jobs"
+}
+
+# The oldest supported CUDA and NCCL. That nvcc refuses GCC 14 and later.
 cuda_oldest() {
   local tools=${SCAPE_OLDEST_TOOLS:-$PWD/build/cuda_oldest_tools}
   if ! command -v micromamba >/dev/null; then
@@ -55,13 +65,23 @@ cuda_oldest() {
     python3 -m venv "$tools/env"
     "$tools/env/bin/pip" install --quiet --upgrade --no-deps --only-binary :all: \
       --target "$tools/nccl" nvidia-nccl-cu12==2.19.3
-    ln -sf libnccl.so.2 "$tools/nccl/nvidia/nccl/lib/libnccl.so"
     touch "$tools/complete"
   fi
-  cmake -S tests/oldest_cuda -B build/cuda_oldest -G Ninja -DCMAKE_CUDA_ARCHITECTURES=90-real \
-    -DCMAKE_CUDA_FLAGS=-O0 \
-    "-DCMAKE_CUDA_COMPILER=$tools/toolkit/bin/nvcc" "-DNCCL_ROOT=$tools/nccl/nvidia/nccl"
-  cmake --build build/cuda_oldest --parallel "$jobs"
+  sh cmake/bootstrap.sh install g++-12
+  build_with_cuda cuda_oldest "$tools/toolkit/bin/nvcc" g++-12 "$tools/nccl/nvidia/nccl" \
+    '-O0 -DSCAPE_TEST_OLDEST'
+}
+
+# The newest CUDA and NCCL, with the default g++ as the host compiler.
+cuda_newest() {
+  local tools=$PWD/build/cuda_newest_tools
+  python3 -m venv "$tools/env"
+  [ -d "$tools/nvidia" ] || "$tools/env/bin/pip" install --quiet --only-binary :all: \
+    --target "$tools" 'cuda-toolkit[nvcc,cccl,cudart,nvtx]' nvidia-nccl-cu13
+  # Wheels cannot hold the symbolic links that nvcc and the linker look for.
+  ln -sfn lib "$tools/nvidia/cu13/lib64"
+  ln -sf libcudart.so.13 "$tools/nvidia/cu13/lib/libcudart.so"
+  build_with_cuda cuda_newest "$tools/nvidia/cu13/bin/nvcc" g++ "$tools/nvidia/nccl" -O0
 }
 
 has_gpus() { [[ $(nvidia-smi --list-gpus 2>/dev/null) == GPU* ]]; }

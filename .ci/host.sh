@@ -15,12 +15,9 @@ fast_linker() {
 }
 
 tools() {
-  sh cmake/bootstrap.sh install g++ cmake ninja-build clang clang-format clang-tidy doxygen lld \
-    pkg-config doctest-dev libbenchmark-dev libcli11-dev libeigen3-dev libfmt-dev libgloo-dev \
-    libopenmpi-dev openmpi-bin libmpich-dev mpich iproute2 python3-venv shellcheck
-  if sh cmake/bootstrap.sh install clang-tidy-22; then return; fi
-  [ -z "$(apt-cache pkgnames clang-tidy-22)" ] || return 1
-  skip 'needs clang-tidy-22 to lint CUDA files, and apt does not offer it'
+  sh cmake/bootstrap.sh install g++ cmake ninja-build clang-22 clang-tidy-22 libclang-rt-22-dev \
+    clang-format doxygen lld pkg-config doctest-dev libbenchmark-dev libcli11-dev libeigen3-dev \
+    libgloo-dev libopenmpi-dev openmpi-bin libmpich-dev mpich iproute2 python3-venv shellcheck
 }
 
 quick_tools() { sh cmake/bootstrap.sh install g++ cmake ninja-build clang-format doctest-dev python3; }
@@ -110,8 +107,8 @@ layers() {
 tidy() {
   local flags=(-std=c++20 -Wall -Wextra -Wconversion -Wshadow -Werror -Iinclude
     -include scape/scape.hpp)
-  clang++ "${flags[@]}" -fsyntax-only examples/quickstart/quickstart.cpp
-  clang-tidy --quiet examples/quickstart/quickstart.cpp -- "${flags[@]}"
+  clang++-22 "${flags[@]}" -fsyntax-only examples/quickstart/quickstart.cpp
+  clang-tidy-22 --quiet examples/quickstart/quickstart.cpp -- "${flags[@]}"
 }
 
 lint_tools() {
@@ -142,6 +139,7 @@ lint_slice() {
 # build_tests <preset> <target>...
 build_tests() {
   local flags=(-DSCAPE_WERROR=ON "-DSCAPE_TEST_ALL=${test_all:-OFF}" -DCMAKE_CXX_FLAGS_RELEASE=-O1)
+  [ "$1" != asan ] || flags+=(-DCMAKE_CXX_COMPILER=clang++-22)
   # The asan preset asks for AVX2.
   [ "$(uname -m)" = x86_64 ] || flags+=('-DCMAKE_CXX_FLAGS_DEBUG=-O1 -g1')
   LDFLAGS=$(fast_linker) cmake --preset "$1" -G Ninja "${flags[@]}"

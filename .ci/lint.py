@@ -30,7 +30,8 @@ ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = (".ci", "bench", "cmake", "docs", "examples", "include", "tests")
 WORK = Path("build/lint")
 PYTHON_TOOLS = ("ruff==0.17.8", "mypy==2.5.0", "nanobind>=2.0")  # for the binding's headers
-CLANG_FOR_CUDA_13 = 22
+CLANG_TIDY = os.environ.get("CLANG_TIDY", "clang-tidy-22")
+ALSO_FOR_NVCC = ("include/", "examples/pytorch/")
 NOT_PARSED = {
     "tests/compile_fail/*": "must not compile",
     "tests/fixtures/*": "compiles only against an earlier release",
@@ -85,12 +86,8 @@ class ClangTidy:
     """Parses files with the flags of their backend and reports findings in `files` only."""
 
     def __init__(self, files: list[str]) -> None:
-        newest = f"clang-tidy-{CLANG_FOR_CUDA_13}"
-        self.program = os.environ.get("CLANG_TIDY") or shutil.which(newest) or "clang-tidy"
-        version = re.search(r"version (\d+)", output_of(self.program, "--version"))
-        if not version:
-            sys.exit(f"lint: cannot run {self.program}")
-        self.version = int(version[1])
+        if not shutil.which(CLANG_TIDY):
+            sys.exit(f"lint: cannot run {CLANG_TIDY}")
         toolkit = re.search(r"_HERE_=(.*)/bin", output_of("nvcc", "--dryrun", "-c", "none.cu"))
         self.cuda = toolkit[1] if toolkit else None
         self.mpi = re.findall(r"(?<!\S)-I(\S+)", output_of("mpicxx", "-show"))
@@ -101,8 +98,6 @@ class ClangTidy:
         for pattern, reason in NOT_PARSED.items():
             if fnmatch(file, pattern):
                 return reason
-        if file.endswith((".cu", ".cuh")) and self.version < CLANG_FOR_CUDA_13:
-            return f"CUDA 13 needs clang-tidy {CLANG_FOR_CUDA_13}"
         includes = re.findall(r"^#include .*", Path(file).read_text(), re.MULTILINE)
         names = " ".join([file, *includes])
         if not self.cuda and re.search(r"\.cuh?\b|cuda|nccl|devices", names):
@@ -119,7 +114,8 @@ class ClangTidy:
         macros = ["DOCTEST_CONFIG_SUPER_FAST_ASSERTS", "OMPI_SKIP_MPICXX", "MPICH_SKIP_MPICXX"]
         # examples/CMakeLists.txt defines these two.
         macros += ["EIGEN_STACK_ALLOCATION_LIMIT=1048576", 'SCAPE_EXAMPLES_CORPUS=""']
-        language = ["-xc", "-std=gnu99"] if file.endswith(".c") else ["-xc++", "-std=c++20"]
+        standard = "-std=c++20" if file.startswith(ALSO_FOR_NVCC) else "-std=c++23"
+        language = ["-xc", "-std=gnu23"] if file.endswith(".c") else ["-xc++", standard]
         if self.cuda:
             system += [f"{self.cuda}/include", f"{self.cuda}/include/cccl"]
         if file.startswith("examples/pytorch/cpp/"):
@@ -134,7 +130,7 @@ class ClangTidy:
             macros.append(f"SCAPE_TEST_{backend[1].upper()}")
             if file == "tests/nccl/test_sites.cu":
                 macros.append("SCAPE_TEST_WITH_GLOO")
-        elif file.startswith("tests/oldest_cuda/"):  # so that it joins a unit
+        elif file.startswith("tests/cuda_versions/"):  # so that it joins a unit
             macros.append("SCAPE_TEST_NCCL")
         return [
             *language,
@@ -163,7 +159,7 @@ class ClangTidy:
         options = ["--quiet", "--header-filter=.*", f"--line-filter={json.dumps(reported)}"]
         # Without "= {}" on a member, designated initializers that omit it warn under -Wextra.
         options.append("--checks=-readability-redundant-member-init")
-        command = [self.program, *options, str(unit.path), "--", "-H", *self.flags(unit.files[0])]
+        command = [CLANG_TIDY, *options, str(unit.path), "--", "-H", *self.flags(unit.files[0])]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         header = re.compile(r"^\.+ (.*)\n", re.MULTILINE)  # what -H prints
         self.seen.update(unit.files)
@@ -199,7 +195,7 @@ def lint_cpp(
         install_python_tools()
     c_headers = [file for file in files if file.endswith(".h")]  # checked where they are included
     tidy = ClangTidy([*sources, *headers, *c_headers, *if_included])
-    print(f"clang-tidy {tidy.version}: {len(sources)} sources, {len(headers)} headers")
+    print(f"{CLANG_TIDY}: {len(sources)} sources, {len(headers)} headers")
     print("clang-tidy: not parsed: code under #if __CUDA_ARCH__")
     with ThreadPoolExecutor(jobs) as pool:
         results = list(pool.map(tidy.check, tidy.units([*more_sources, *sources])))

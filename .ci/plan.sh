@@ -69,7 +69,6 @@ asan                 1/12   900
 tsan                 8/24  1010
 mpich_extras         16/24  100
 gcc_oldest           0/12   230  tests/toolchains/ .ci/toolchains
-gcc_newest           7/24   180
 clang_newest         18/24  160
 arm                  11/24  340
 arm_sve              11/12  220
@@ -92,7 +91,8 @@ cuda_recovery        13/24  490  tests/nccl/examples/paci
 cuda_benchmarks      1/24   310
 cuda_headers         2/8     70
 cuda_headers_extras  20/24  540
-cuda_oldest          6/24   430  tests/oldest_cuda/
+cuda_oldest          6/24   430  tests/cuda_versions/
+cuda_newest          7/24   430  tests/cuda_versions/
 lint_types           0/1      5
 lint_changed         0/1     30
 lint_slice           0/2    200
@@ -181,7 +181,7 @@ discount_gpu_stages() {
   if has_gpus || can_emulate; then return; fi
   for stage in "${stages[@]}"; do
     case $stage in
-      cuda_headers* | cuda_oldest) ;;
+      cuda_headers* | cuda_oldest | cuda_newest) ;;
       cuda_* | *_gpu* | *_nvidia) cost_of[$stage]=0 ;;
     esac
   done

@@ -39,30 +39,27 @@ test_primitives() {
   sampled 10 "${@:2}" "$toolchains/$1/primitives"
 }
 
+# The headers must also suit the host compiler of an nvcc that refuses GCC 16.
 gcc_oldest() {
-  sh cmake/bootstrap.sh install g++-11
-  configure_toolchain gcc_oldest g++-11 '-O3 -march=native'
+  sh cmake/bootstrap.sh install g++-12
+  configure_toolchain gcc_oldest g++-12 '-O3 -march=native'
   expect_same_bits gcc_oldest
   test_primitives gcc_oldest
 }
 
-# test_conda_compiler <name> <compiler> <compiler flags> <package>...
-# It installs the packages' newest versions, unless an earlier run has left an installation.
-test_conda_compiler() {
-  local prefix=$toolchains/$1/env
+# It installs the newest clang and libc++, unless an earlier run has left an installation.
+clang_newest() {
+  local prefix=$toolchains/clang_newest/env
   if ! command -v micromamba >/dev/null; then
     skip 'needs micromamba'
     return
   fi
-  [ -x "$prefix/bin/$2" ] ||
-    micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "${@:4}"
-  configure_toolchain "$1" "$prefix/bin/$2" "$3 -march=native" -DCMAKE_CXX_STANDARD=23 \
-    "-DCMAKE_BUILD_RPATH=$prefix/lib"
-  expect_same_bits "$1"
+  [ -x "$prefix/bin/clang++" ] || micromamba create --quiet --yes --prefix "$prefix" \
+    --override-channels -c conda-forge clangxx libcxx-devel
+  configure_toolchain clang_newest "$prefix/bin/clang++" '-O2 -stdlib=libc++ -march=native' \
+    -DCMAKE_CXX_STANDARD=23 "-DCMAKE_BUILD_RPATH=$prefix/lib"
+  expect_same_bits clang_newest
 }
-
-gcc_newest() { test_conda_compiler gcc_newest g++ -O3 gxx; }
-clang_newest() { test_conda_compiler clang_newest clang++ '-O2 -stdlib=libc++' clangxx libcxx-devel; }
 
 # configure_arm <name> <compiler flags> <cmake argument>...
 configure_arm() {
@@ -116,10 +113,10 @@ test_cmake() {
 cmake_versions() {
   local nvcc=ON
   command -v nvcc >/dev/null || nvcc=OFF
-  sh cmake/bootstrap.sh install g++ ninja-build doctest-dev libcli11-dev libeigen3-dev libfmt-dev \
+  sh cmake/bootstrap.sh install g++ ninja-build doctest-dev libcli11-dev libeigen3-dev \
     libopenmpi-dev
   python3 -m pip --version >/dev/null 2>&1 || sh cmake/bootstrap.sh install python3-pip
-  test_cmake cmake_oldest cmake==3.22.1 "-DWITH_NVCC=$nvcc"
-  test_cmake cmake_newest 'cmake>=4' "-DWITH_NVCC=$nvcc"
+  test_cmake cmake_oldest 'cmake==4.4.*' "-DWITH_NVCC=$nvcc"
+  test_cmake cmake_newest cmake "-DWITH_NVCC=$nvcc"
   [ $nvcc = ON ] || skip 'needs nvcc to check the CUDA targets'
 }

@@ -18,8 +18,8 @@ function(_scape_add_c_library backend language extension headers)
     $<TARGET_PROPERTY:scape::scape,INTERFACE_INCLUDE_DIRECTORIES>)
 
   # The trainer's project may choose an older standard, no exceptions or no optimization.
-  set_target_properties(${library} PROPERTIES CXX_STANDARD 20 POSITION_INDEPENDENT_CODE ON)
-  set_property(TARGET ${library} PROPERTY CUDA_STANDARD)  # scape::cuda passes the flag.
+  set_target_properties(${library} PROPERTIES
+    ${language}_STANDARD 20 CXX_SCAN_FOR_MODULES OFF POSITION_INDEPENDENT_CODE ON)
   target_compile_options(${library} PRIVATE
     $<IF:$<COMPILE_LANG_AND_ID:CUDA,NVIDIA>,-Xcompiler=-fexceptions,-fexceptions>)
   if(NOT CMAKE_${language}_FLAGS MATCHES "(^| )-O")

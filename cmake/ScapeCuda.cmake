@@ -12,9 +12,7 @@ if(CUDAToolkit_FOUND AND NOT TARGET scape::cuda)
   target_link_libraries(scape::cuda INTERFACE
     scape::scape CUDA::toolkit $<$<LINK_LANGUAGE:CXX>:CUDA::cudart>
     ${CMAKE_DL_LIBS})  # NVTX calls dlopen
-  # Before 3.26, CMake does not know that nvcc has C++20, and leaves the flag out.
-  target_compile_options(scape::cuda INTERFACE
-    $<$<COMPILE_LANG_AND_ID:CUDA,NVIDIA>:-std=c++20>)
+  target_compile_features(scape::cuda INTERFACE cuda_std_20)
 endif()
 if(TARGET scape::cuda AND NCCL_FOUND AND NOT TARGET scape::nccl)
   add_library(scape::nccl INTERFACE IMPORTED GLOBAL)

@@ -42,29 +42,23 @@ endmacro()
 
 function(scape_fetch_doctest)
   scape_fetch_headers(doctest doctest::doctest ""
-    GIT_REPOSITORY https://github.com/doctest/doctest.git GIT_TAG v2.4.11)
+    GIT_REPOSITORY https://github.com/doctest/doctest.git GIT_TAG v2.5.3)
 endfunction()
 
 function(scape_fetch_Eigen3)
   scape_fetch_headers(Eigen3 Eigen3::Eigen ""
-    GIT_REPOSITORY https://gitlab.com/libeigen/eigen.git GIT_TAG 3.4.0)
+    GIT_REPOSITORY https://gitlab.com/libeigen/eigen.git GIT_TAG 5.0.1)
 endfunction()
 
 function(scape_fetch_CLI11)
   scape_fetch_headers(CLI11 CLI11::CLI11 include
-    GIT_REPOSITORY https://github.com/CLIUtils/CLI11.git GIT_TAG v2.3.2)
-endfunction()
-
-function(scape_fetch_fmt)
-  scape_fetch_headers(fmt fmt::fmt include
-    GIT_REPOSITORY https://github.com/fmtlib/fmt.git GIT_TAG 9.1.0)
-  set_target_properties(fmt::fmt PROPERTIES INTERFACE_COMPILE_DEFINITIONS FMT_HEADER_ONLY)
+    GIT_REPOSITORY https://github.com/CLIUtils/CLI11.git GIT_TAG v2.7.2)
 endfunction()
 
 function(scape_fetch_benchmark)
   set(BENCHMARK_ENABLE_TESTING OFF CACHE BOOL "" FORCE)
   set(BENCHMARK_ENABLE_INSTALL OFF CACHE BOOL "" FORCE)
-  FetchContent_Declare(benchmark GIT_SHALLOW ON
-    GIT_REPOSITORY https://github.com/google/benchmark.git GIT_TAG v1.8.3)
+  FetchContent_Declare(benchmark SYSTEM EXCLUDE_FROM_ALL GIT_SHALLOW ON
+    GIT_REPOSITORY https://github.com/google/benchmark.git GIT_TAG v1.10.0)
   FetchContent_MakeAvailable(benchmark)
 endfunction()

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 # scape_development: scape::scape and the flags of our own tests, benchmarks and examples.
 set(CMAKE_CXX_EXTENSIONS OFF)
+set(CMAKE_CXX_SCAN_FOR_MODULES OFF)  # No file imports one, and the scan preprocesses each again.
 set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
 
 add_library(scape_development INTERFACE)

@@ -49,9 +49,5 @@ if(SCAPE_NATIVE STREQUAL "" AND NOT CMAKE_CROSSCOMPILING)
   if(SCAPE_HOST_HAS_AVX2)
     add_compile_options($<$<COMPILE_LANGUAGE:CXX>:-march=x86-64-v3>
                         $<$<COMPILE_LANGUAGE:CUDA>:-Xcompiler=-march=x86-64-v3>)
-    # GCC 11 vectorizes the update only with gather instructions, which its default tuning avoids.
-    if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 12)
-      add_compile_options($<$<COMPILE_LANGUAGE:CXX>:-mtune=haswell>)
-    endif()
   endif()
 endif()

@@ -24,7 +24,7 @@ fail() {
 }
 
 build_tools='g++ cmake ninja-build'
-example_libraries='libeigen3-dev libcli11-dev libfmt-dev'
+example_libraries='libeigen3-dev libcli11-dev'
 
 missing_packages() {
   for package in "$@"; do
@@ -158,7 +158,9 @@ dist() {
     fail 'pip could not install the packaging tools'
   say 'building the sdist, and from it the wheel'
   rm -rf "$work/built" "$work/checked"
-  CMAKE_ARGS="-DSCAPE_CUDA=ON -DSCAPE_ALL_GPUS=ON ${SCAPE_CMAKE_OPTIONS:-}" \
+  # No manylinux tag allows GCC 16's libstdc++, so the wheel has a private copy.
+  LDFLAGS="-static-libstdc++ -Wl,--exclude-libs,ALL ${LDFLAGS:-}" \
+    CMAKE_ARGS="-DSCAPE_CUDA=ON -DSCAPE_ALL_GPUS=ON ${SCAPE_CMAKE_OPTIONS:-}" \
     python -m build --outdir "$work/built" "$source/examples/pytorch" ||
     fail 'the build failed; without the CUDA Toolkit, set SCAPE_CMAKE_OPTIONS=-DSCAPE_CUDA=OFF'
   auditwheel repair --wheel-dir "$work/checked" "$work"/built/*.whl ||

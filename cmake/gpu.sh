@@ -23,13 +23,6 @@ install_wheels() {
   : >"$into/complete"
 }
 
-find_cmake() {
-  version=$(cmake --version 2>/dev/null | awk -F '[ .]' 'NR == 1 { print $3 * 100 + $4 }')
-  [ "${version:-0}" -lt 325 ] || return 0
-  install_wheels cmake 'cmake>=3.25,<4'
-  PATH=$gpu_tools/cmake/cmake/data/bin:$PATH
-}
-
 # Sets $cuda_version, such as 1204 for 12.4.
 is_supported_nvcc() {
   cuda_version=$("$1" --version 2>/dev/null | sed -n 's/.*release \([0-9.]*\).*/\1/p' |
@@ -45,12 +38,11 @@ find_nvcc() {
   for nvcc in "${CUDACXX:-nvcc}" "${CUDA_HOME:-/usr/local/cuda}/bin/nvcc"; do
     if is_supported_nvcc "$nvcc"; then return; fi
   done
-  install_wheels cuda 'nvidia-cuda-nvcc==13.0.*' 'nvidia-nvvm==13.0.*' 'nvidia-cuda-crt==13.0.*' \
-    'nvidia-cuda-runtime==13.0.*' 'nvidia-cuda-cccl==13.0.*'
+  install_wheels cuda 'cuda-toolkit[nvcc,cccl,cudart]==13.5.*'
   # Wheels cannot hold the symbolic links that nvcc and the linker look for.
   ln -sfn lib "$gpu_tools/cuda/nvidia/cu13/lib64"
   ln -sf libcudart.so.13 "$gpu_tools/cuda/nvidia/cu13/lib/libcudart.so"
-  nvcc=$gpu_tools/cuda/nvidia/cu13/bin/nvcc cuda_version=1300
+  nvcc=$gpu_tools/cuda/nvidia/cu13/bin/nvcc cuda_version=1305
 }
 
 installed_nccl() {
@@ -65,7 +57,7 @@ find_nccl() {
   case $nccl in *" in ${NCCL_ROOT:-}"*) return ;; esac
   [ -z "${NCCL_ROOT:-}" ] || fail "NCCL_ROOT=$NCCL_ROOT does not hold NCCL 2.27 or later"
   wheel=nccl-cu$((cuda_version / 100))
-  install_wheels "$wheel" "nvidia-$wheel==2.28.*"
+  install_wheels "$wheel" "nvidia-$wheel==2.32.*"
   export NCCL_ROOT="$gpu_tools/$wheel/nvidia/nccl"
   ln -sf libnccl.so.2 "$NCCL_ROOT/lib/libnccl.so"
   nccl=$(installed_nccl)
@@ -76,10 +68,12 @@ find_nccl() {
 # Sets $toolkit, $architectures and $emulated. Asks the CUDA runtime, not nvidia-smi, so that
 # CUDA_VISIBLE_DEVICES, a driver that is too old, and an emulator all count.
 list_devices() {
-  toolkit=$("$nvcc" --dryrun -c none.cu 2>&1 | sed -n 's/^#\$ _HERE_=\(.*\)\/bin$/\1/p')
-  "$nvcc" -std=c++20 -cudart shared --no-device-link "-I$source/tests" \
+  set -- "$nvcc" ${CUDAHOSTCXX:+-ccbin "$CUDAHOSTCXX"}
+  toolkit=$("$@" --dryrun -c none.cu 2>&1 | sed -n 's/^#\$ _HERE_=\(.*\)\/bin$/\1/p')
+  "$@" -std=c++20 -cudart shared --no-device-link "-I$source/tests" \
     -Xlinker "--enable-new-dtags,-rpath,$toolkit/lib64:$toolkit/lib" "$source/cmake/list_devices.cpp" -ldl \
-    -o "$gpu_build/list_devices" || fail "$nvcc cannot build a program"
+    -o "$gpu_build/list_devices" ||
+    fail "$nvcc cannot build a program; if it refuses this g++, name an older one in CUDAHOSTCXX"
   say devices
   devices=$("$gpu_build/list_devices") ||
     fail 'no usable CUDA device (scape needs NVIDIA driver 530 or later, and 580 with CUDA 13)'
@@ -104,7 +98,6 @@ find_gpu_tools() {
   install_packages $build_tools $example_libraries doctest-dev libbenchmark-dev
   find_nvcc
   list_devices
-  find_cmake
 }
 
 configure_programs() {

@@ -31,10 +31,9 @@ target_link_libraries(scape_eigen INTERFACE scape_report Eigen3::Eigen)
 # The ranks are what runs in parallel; matrix products keep their packed panels on the stack.
 target_compile_definitions(scape_eigen INTERFACE
   EIGEN_DONT_PARALLELIZE EIGEN_STACK_ALLOCATION_LIMIT=1048576)
-if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 13)
-  # False alarms from the compiler's AVX-512 intrinsics, which reach us through Eigen.
-  target_compile_options(scape_eigen INTERFACE -Wno-uninitialized -Wno-maybe-uninitialized)
-endif()
+# nvcc's host compiler may be GCC 12, whose AVX-512 intrinsics raise false alarms through Eigen.
+target_compile_options(scape_eigen INTERFACE
+  $<$<COMPILE_LANGUAGE:CUDA>:-Xcompiler=-Wno-uninitialized,-Wno-maybe-uninitialized>)
 # Compiled a third faster than with -O3, and as fast.
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-O3")
   target_compile_options(scape_eigen INTERFACE "$<$<CONFIG:Release>:-O2;-fvect-cost-model=dynamic>")

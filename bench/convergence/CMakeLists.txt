@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 # A project of its own, which native.py configures. It builds against the headers in SCAPE_HEADERS.
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 4.4)
 project(scape_convergence LANGUAGES CXX)
 
+include(../../cmake/ScapeStandards.cmake)
+set(CMAKE_CXX_SCAN_FOR_MODULES OFF)
 set(SCAPE_BUILD_EXAMPLES ON)
 set(SCAPE_NATIVE ON)
 add_subdirectory(../.. scape EXCLUDE_FROM_ALL)

@@ -3,14 +3,14 @@
 //! @file
 //! Predicts how dense and sparse optimizer sync scale with the number of ranks.
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <array>
 #include <cmath>
 #include <cstdint>
 #include <filesystem>
+#include <format>
 #include <map>
+#include <print>
 #include <string>
 #include <utility>
 #include <vector>
@@ -131,7 +131,7 @@ settings parse_settings(int argc, char const* const* argv) {
   app.add_option("--out", s.out, "output folder");
   support::parse(app, argc, argv);
   if (s.to < s.from) {
-    throw usage_error(fmt::format("--to {} is less than --from {}", s.to, s.from));
+    throw usage_error(std::format("--to {} is less than --from {}", s.to, s.from));
   }
   if (s.buckets > 0 && s.lag == 0) throw usage_error("--buckets needs a --lag of 1 or more");
   if (s.delay > 0 && s.lag != 1) throw usage_error("--delay needs a --lag of 1");
@@ -188,7 +188,7 @@ settings parse_settings(int argc, char const* const* argv) {
     a.value = app.get_option(a.option)->as<std::string>();
     if (app.count(a.option) > 0) a.basis = "command line";
     if (a.option == "--peer-latency" && host_peers) {
-      a.value = fmt::format("{:g}", peer_us);
+      a.value = std::format("{:g}", peer_us);
       a.basis = "CPU time of the PyTorch package's host transport";
     }
     s.assumptions.push_back(a);
@@ -240,7 +240,7 @@ std::vector<run> sweep(settings const& s) {
                                             .overlap_forward = s.buckets > 0,
                                             .delay = s.delay,
                                             .damping = s.damping};
-    add(fmt::format("SCAPE {:.6g} %", 100 * d), [&](machine const& on, int p) {
+    add(std::format("SCAPE {:.6g} %", 100 * d), [&](machine const& on, int p) {
       auto const local = s.flat ? 1 : std::min(p, on.network.ranks_per_node);
       return predict_step(on, s.elements, p, local, s.shape, o);
     });
@@ -279,17 +279,17 @@ table step_table(std::vector<run> const& runs) {
           {}};
   for_each_step(runs, [&](std::size_t r, auto const& step, auto const& dense) {
     t.rows.push_back({runs[r].label, std::to_string(step.ranks),
-                      fmt::format("{:.2f}", step.total()),
-                      fmt::format("{:.2f} %", 100 * scaling_efficiency(runs[r].steps[0], step)),
-                      fmt::format("{:.2f}x", speedup(dense, step)),
-                      fmt::format("{:.1f} %", 100 * step.milliseconds.total() / step.total()),
-                      fmt::format("{:.1f}", 1e-6 * static_cast<double>(step.bytes.total()))});
+                      std::format("{:.2f}", step.total()),
+                      std::format("{:.2f} %", 100 * scaling_efficiency(runs[r].steps[0], step)),
+                      std::format("{:.2f}x", speedup(dense, step)),
+                      std::format("{:.1f} %", 100 * step.milliseconds.total() / step.total()),
+                      std::format("{:.1f}", 1e-6 * static_cast<double>(step.bytes.total()))});
   });
   return t;
 }
 
 table phase_table(std::vector<run> const& runs) {
-  table t{fmt::format("Model of the phases of a step on {} ranks, in ms that compute does not "
+  table t{std::format("Model of the phases of a step on {} ranks, in ms that compute does not "
                       "hide",
                       runs[0].steps.back().ranks),
           {"run", "compute"},
@@ -297,9 +297,9 @@ table phase_table(std::vector<run> const& runs) {
   for (auto const& [name, member] : phases) t.columns.push_back(name);
   for (auto const& r : runs) {
     auto const& step = r.steps.back();
-    t.rows.push_back({r.label, fmt::format("{:.2f}", step.compute)});
+    t.rows.push_back({r.label, std::format("{:.2f}", step.compute)});
     for (auto const& [name, member] : phases) {
-      t.rows.back().push_back(fmt::format("{:.2f}", step.milliseconds.*member));
+      t.rows.back().push_back(std::format("{:.2f}", step.milliseconds.*member));
     }
   }
   return t;
@@ -318,13 +318,13 @@ table cost_table(settings s) {
                           without([](machine& on) { on.network.pcie = 0; }),
                           without([](machine& on) { on.network.inside = {}; }),
                           without([](machine& on) { on.staged_weights = false; })};
-  table t{fmt::format("Model of what these assumptions add to a step on {} ranks, in ms", s.to),
+  table t{std::format("Model of what these assumptions add to a step on {} ranks, in ms", s.to),
           {"run", "held multiprocessors", "PCIe", "transfers within a node", "staged weights"},
           {}};
   for (std::size_t r = 0; r < runs.size(); ++r) {
     auto& row = t.rows.emplace_back(1, runs[r].label);
     for (auto const& other : others)
-      row.push_back(fmt::format("{:.2f}", runs[r].steps[0].total() - other[r].steps[0].total()));
+      row.push_back(std::format("{:.2f}", runs[r].steps[0].total() - other[r].steps[0].total()));
   }
   return t;
 }
@@ -339,8 +339,8 @@ table raw_table(std::vector<run> const& runs) {
   }
   for_each_step(runs, [&](std::size_t r, auto const& step, auto const& dense) {
     auto& row = t.rows.emplace_back();
-    row = {runs[r].label, fmt::format("{:.9g}", step.density), std::to_string(step.ranks)};
-    auto const add = [&](double x) { row.push_back(fmt::format("{:.9g}", x)); };
+    row = {runs[r].label, std::format("{:.9g}", step.density), std::to_string(step.ranks)};
+    auto const add = [&](double x) { row.push_back(std::format("{:.9g}", x)); };
     add(step.compute);
     for (auto const& [name, member] : phases) add(step.milliseconds.*member);
     add(step.total());
@@ -383,11 +383,11 @@ int report(settings const& s, std::string const& command) {
   auto const runs = sweep(s);
   std::array const tables{cost_table(s), assumption_table(s.assumptions), step_table(runs),
                           phase_table(runs)};
-  fmt::print("{}\n\n", what_it_is);
-  auto body = fmt::format("<p>{}</p>\n", support::escape_html(what_it_is)) + charts_html(runs);
+  std::println("{}\n", what_it_is);
+  auto body = std::format("<p>{}</p>\n", support::escape_html(what_it_is)) + charts_html(runs);
   for (auto const& t : tables) {
     body += html(t);
-    fmt::print("{}\n", text(t));
+    std::println("{}", text(t));
   }
   auto const page = s.out / "scaling.html";
   support::write_atomically(s.out / "scaling.csv", csv(raw_table(runs)));
@@ -395,7 +395,7 @@ int report(settings const& s, std::string const& command) {
                                                      .heading = "Predicted strong scaling",
                                                      .body = std::move(body),
                                                      .command = command}));
-  fmt::print("Plots: {}\n", page.string());
+  std::println("Plots: {}", page.string());
   return 0;
 }
 

@@ -1,7 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
 # Built by pip: see pyproject.toml.
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 4.4)
 project(scape_pytorch LANGUAGES CXX)
+
+# nvcc compiles the same inline functions as the C++ compiler, so both use its standard.
+set(CMAKE_CXX_STANDARD 20)
+set(CMAKE_CUDA_STANDARD 20)
+set(CMAKE_CXX_SCAN_FOR_MODULES OFF)  # It would also turn off the unity build.
 
 include(ScapeFindCuda.cmake)
 set(SCAPE_NATIVE "" CACHE STRING
@@ -16,12 +21,10 @@ find_package(Python 3.9 REQUIRED COMPONENTS Interpreter Development.Module
 find_package(nanobind CONFIG REQUIRED)
 
 Python_add_library(_cpu_check MODULE cpp/cpu_check.cpp)
-target_compile_features(_cpu_check PRIVATE cxx_std_20)
 target_compile_definitions(_cpu_check PRIVATE Py_LIMITED_API=0x03090000)
 
 option(CMAKE_UNITY_BUILD "Compile the templates that the sources share only once" ON)
 nanobind_add_module(_core STABLE_ABI NB_STATIC cpp/module.cpp cpp/reshard.cpp)
-target_compile_features(_core PRIVATE cxx_std_20)
 target_include_directories(_core PRIVATE include)
 target_compile_definitions(_core PRIVATE SCAPE_CUDA=$<BOOL:${SCAPE_CUDA}>)
 if(CMAKE_BUILD_TYPE STREQUAL "Debug")
@@ -40,7 +43,7 @@ if(SCAPE_CUDA)
   # An archive is linked last, so an inline function that both have comes from _core's objects.
   add_library(scape_cuda STATIC cpp/cuda_unity.cu)
   target_include_directories(scape_cuda PRIVATE include)
-  target_compile_options(scape_cuda PRIVATE -std=c++20 --threads=0 -Xfatbin=-compress-all)
+  target_compile_options(scape_cuda PRIVATE --threads=0 -Xfatbin=-compress-all)
   set_target_properties(scape_cuda PROPERTIES POSITION_INDEPENDENT_CODE ON CUDA_VISIBILITY_PRESET hidden)
   string(TOUPPER "${CMAKE_CUDA_RUNTIME_LIBRARY}" runtime)
   if(runtime STREQUAL "SHARED")

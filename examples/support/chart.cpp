@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 #include "support/chart.hpp"
 
-#include <fmt/format.h>
 #include <sys/utsname.h>
 
 #include <algorithm>
 #include <cmath>
+#include <format>
 #include <iterator>
 #include <string_view>
 #include <thread>
@@ -98,57 +98,57 @@ std::string short_number(double value) {
   static constexpr std::pair<double, char const*> units[] = {
       {1e12, " T"}, {1e9, " G"}, {1e6, " M"}, {1e3, " k"}};
   for (auto const& [size, unit] : units) {
-    if (std::abs(value) >= size) return fmt::format("{:.4g}{}", value / size, unit);
+    if (std::abs(value) >= size) return std::format("{:.4g}{}", value / size, unit);
   }
-  return fmt::format("{:.4g}", std::abs(value) < 1e-12 ? 0.0 : value);
+  return std::format("{:.4g}", std::abs(value) < 1e-12 ? 0.0 : value);
 }
 
 template <class Out>
 void draw_axes(Out to, chart const& c, axis const& x, axis const& y) {
   for (double const value : x.ticks()) {
-    fmt::format_to(to,
+    std::format_to(to,
                    R"(<path class="grid" d="M{0:.1f} {1}V{2}"/>)"
                    R"(<text x="{0:.1f}" y="{3}" text-anchor="middle">{4}</text>)",
                    x.pixel(value), top, height - bottom, height - bottom + 17, short_number(value));
   }
   for (double const value : y.ticks()) {
-    fmt::format_to(to,
+    std::format_to(to,
                    R"(<path class="grid" d="M{1} {0:.1f}H{2}"/>)"
                    R"(<text x="{3}" y="{0:.1f}" dy="4" text-anchor="end">{4}</text>)",
                    y.pixel(value), left, width - right, left - 8, short_number(value));
   }
-  fmt::format_to(to, R"(<text x="{}" y="{}" text-anchor="middle">{}</text>)",
+  std::format_to(to, R"(<text x="{}" y="{}" text-anchor="middle">{}</text>)",
                  (left + width - right) / 2, height - 8, escape_html(c.x_label));
-  fmt::format_to(
+  std::format_to(
       to, R"svg(<text transform="translate(15 {}) rotate(-90)" text-anchor="middle">{}</text>)svg",
       (top + height - bottom) / 2, escape_html(c.y_label));
 }
 
 template <class Out>
 void draw_curve(Out to, series const& s, axis const& x, axis const& y) {
-  fmt::format_to(to, R"svg(<g style="--c:var(--series-{})"><path class="curve" d=")svg",
+  std::format_to(to, R"svg(<g style="--c:var(--series-{})"><path class="curve" d=")svg",
                  s.colour % 7);
   char command = 'M';
   for (auto const& p : s.line) {
     if (!std::isfinite(p.y)) continue;
-    fmt::format_to(to, "{}{:.1f} {:.1f}", command, x.pixel(p.x), y.pixel(p.y));
+    std::format_to(to, "{}{:.1f} {:.1f}", command, x.pixel(p.x), y.pixel(p.y));
     command = 'L';
   }
-  fmt::format_to(to, R"("/>)");
+  std::format_to(to, R"("/>)");
   for (auto const& p : s.dots) {
     if (!std::isfinite(p.y)) continue;
-    fmt::format_to(
+    std::format_to(
         to,
         R"(<circle class="dot" cx="{:.1f}" cy="{:.1f}" r="3.5"><title>{}: {:.4g} at {}</title></circle>)",
         x.pixel(p.x), y.pixel(p.y), escape_html(s.label), p.y, short_number(p.x));
   }
-  fmt::format_to(to, "</g>\n");
+  std::format_to(to, "</g>\n");
 }
 
 std::string machine() {
   utsname system{};
   uname(&system);
-  return fmt::format("{} hardware threads, {} {} {}, compiler {}",
+  return std::format("{} hardware threads, {} {} {}, compiler {}",
                      std::thread::hardware_concurrency(), system.sysname, system.release,
                      system.machine, __VERSION__);
 }
@@ -187,25 +187,25 @@ std::string figure_html(chart const& c) {
   y.widen(0.05);
   std::string out;
   auto const to = std::back_inserter(out);
-  fmt::format_to(to, "<figure><figcaption>{0}</figcaption>\n<svg viewBox=\"0 0 {1} {2}\">",
+  std::format_to(to, "<figure><figcaption>{0}</figcaption>\n<svg viewBox=\"0 0 {1} {2}\">",
                  escape_html(c.title), width, height);
   draw_axes(to, c, x, y);
   // A nested <svg> clips what leaves the plot area, but for half a dot at the right end.
-  fmt::format_to(to, R"(<svg x="{0}" y="{1}" width="{2}" height="{3}" viewBox="{0} {1} {2} {3}">)",
+  std::format_to(to, R"(<svg x="{0}" y="{1}" width="{2}" height="{3}" viewBox="{0} {1} {2} {3}">)",
                  left, top, width - left - right / 2, height - top - bottom);
   for (auto const& s : c.curves) draw_curve(to, s, x, y);
-  fmt::format_to(to, "</svg></svg>\n<p class=\"legend\">");
+  std::format_to(to, "</svg></svg>\n<p class=\"legend\">");
   for (auto const& s : c.curves) {
     if (&s != &*std::ranges::find(c.curves, s.label, &series::label)) continue;
-    fmt::format_to(to, R"html(<span style="--c:var(--series-{})">{}</span> )html", s.colour % 7,
+    std::format_to(to, R"html(<span style="--c:var(--series-{})">{}</span> )html", s.colour % 7,
                    escape_html(s.label));
   }
-  fmt::format_to(to, "</p>\n<p class=\"note\">{}</p></figure>\n", escape_html(c.note));
+  std::format_to(to, "</p>\n<p class=\"note\">{}</p></figure>\n", escape_html(c.note));
   return out;
 }
 
 std::string html(page const& p) {
-  return fmt::format(
+  return std::format(
       "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">"
       "<meta name=\"viewport\" content=\"width=device-width\"><title>scape: {}</title>"
       "<style>{}</style></head><body>\n<h1>{}</h1>\n{}"

@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 #pragma once
 
-#include <fmt/format.h>
 #include <unistd.h>
 
 #include <chrono>
 #include <cstdint>
 #include <cstdio>
+#include <print>
 #include <string>
 
 namespace support {
@@ -27,7 +27,7 @@ struct progress {
     if (quiet || (!due && done != all)) return;
     shown = now;
     double const seconds = std::chrono::duration<double>(now - start).count();
-    fmt::print(stderr, "{}{}/{}  {}  {:.0f} s left{}", terminal ? "\r" : "", done, all, status,
+    std::print(stderr, "{}{}/{}  {}  {:.0f} s left{}", terminal ? "\r" : "", done, all, status,
                seconds * static_cast<double>(all - done) / static_cast<double>(done - first),
                terminal && done != all ? "\x1b[K" : "\n");
   }

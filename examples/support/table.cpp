@@ -1,10 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 #include "support/table.hpp"
 
-#include <fmt/format.h>
-#include <fmt/ranges.h>
-
 #include <algorithm>
+#include <format>
+#include <ranges>
 
 #include "support/chart.hpp"
 
@@ -44,10 +43,10 @@ std::string text(table const& t) {
 
 std::string html(table const& t) {
   std::string out =
-      fmt::format("<h2>{}</h2>\n<div class=\"scroll\"><table><thead><tr>", escape_html(t.caption));
+      std::format("<h2>{}</h2>\n<div class=\"scroll\"><table><thead><tr>", escape_html(t.caption));
   auto const add = [&](char const* tag, std::size_t i, std::string const& cell) {
     auto const* style = i == 0 || has_numbers(t, i) ? "" : " style=\"text-align: left\"";
-    out += fmt::format("<{0}{1}>{2}</{0}>", tag, style, escape_html(cell));
+    out += std::format("<{0}{1}>{2}</{0}>", tag, style, escape_html(cell));
   };
   for (std::size_t i = 0; i < t.columns.size(); ++i) add("th", i, t.columns[i]);
   out += "</tr></thead><tbody>\n";
@@ -62,7 +61,7 @@ std::string html(table const& t) {
 std::string csv(table const& t) {
   std::string out;
   auto const add = [&](std::vector<std::string> const& row) {
-    out += fmt::format("{}\n", fmt::join(row, ","));
+    out += (row | std::views::join_with(',') | std::ranges::to<std::string>()) + '\n';
   };
   add(t.columns);
   for (auto const& row : t.rows) add(row);

@@ -1,14 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 #include "train_gpt/migrations.hpp"
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <cmath>
 #include <cstdint>
 #include <cstring>
 #include <exception>
 #include <filesystem>
+#include <format>
 #include <limits>
 #include <span>
 #include <sstream>
@@ -121,10 +120,10 @@ class old_checkpoint {
 std::filesystem::path old_checkpoint_path(settings const& s, run const& r) {
   auto name = r.optimizer;
   if (name.starts_with("scape")) {
-    name += fmt::format("-{:g}{}", std::round((1 - r.sync.density) * 1e8) / 1e6,
+    name += std::format("-{:g}{}", std::round((1 - r.sync.density) * 1e8) / 1e6,
                         r.name.ends_with("-literal") ? "-literal" : "");
   }
-  return s.out / fmt::format("{}-seed{}.checkpoint", name, r.seed);
+  return s.out / std::format("{}-seed{}.checkpoint", name, r.seed);
 }
 
 bool has_begun(settings const& s, run const& r) {
@@ -183,13 +182,13 @@ std::vector<step_record> resume(rank_optimizer& optimizer, std::span<float> weig
   try {
     old_checkpoint const old(path);
     old.expect_settings(
-        fmt::format("lr={}\nlag={}\nbatch={}\nsteps={}\nwarmup={}\nbeta1={}\nbeta2={}\n"
+        std::format("lr={}\nlag={}\nbatch={}\nsteps={}\nwarmup={}\nbeta1={}\nbeta2={}\n"
                     "weight-decay={}\nclip={}\nlayers={}\nwidth={}\nheads={}\ncontext={}\n",
                     r.lr, s.sync.lag, s.batch, s.steps, s.warmup, s.beta1, s.beta2, s.weight_decay,
                     s.clip, s.shape.layers, s.shape.width, s.shape.heads, s.shape.context));
     return old.restore(optimizer, weights);
   } catch (std::exception const& e) {
-    throw support::usage_error(fmt::format("cannot resume from '{}': {}", path.string(), e.what()));
+    throw support::usage_error(std::format("cannot resume from '{}': {}", path.string(), e.what()));
   }
 }
 

@@ -1,11 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 #include "report.hpp"
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <cmath>
 #include <cstdio>
+#include <format>
 #include <iterator>
 #include <limits>
 #include <sstream>
@@ -49,8 +48,8 @@ support::table make_table(std::vector<run_result> const& results) {
       results[0].seed == results.back().seed ? "Runs" : "Runs, as means over the seeds",
       {"run", "validation loss", "vs. dense", "mean bytes", "of dense", "last step", "of dense"},
       {}};
-  auto const number = [](char const* format, double x) {
-    return std::isfinite(x) ? fmt::format(fmt::runtime(format), x) : "-";
+  auto const number = [](std::format_string<double&> format, double x) {
+    return std::isfinite(x) ? std::format(format, x) : "-";
   };
   for (auto const& r : results) {
     if (std::ranges::find(t.rows, r.name, [](auto const& row) { return row[0]; }) != t.rows.end()) {
@@ -76,10 +75,10 @@ support::table make_csv(std::vector<run_result> const& results) {
                     "bytes_last_step", "weights_hash"},
                    {}};
   for (auto const& r : results) {
-    t.rows.push_back({r.name, fmt::format("{}", r.seed), r.finished ? "finished" : "interrupted",
-                      fmt::format("{}", r.steps.size()), fmt::format("{}", validation_of(r)),
-                      fmt::format("{}", bytes_per_step(r)), fmt::format("{}", last_bytes(r)),
-                      fmt::format("{:016x}", r.weights_hash)});
+    t.rows.push_back({r.name, std::format("{}", r.seed), r.finished ? "finished" : "interrupted",
+                      std::format("{}", r.steps.size()), std::format("{}", validation_of(r)),
+                      std::format("{}", bytes_per_step(r)), std::format("{}", last_bytes(r)),
+                      std::format("{:016x}", r.weights_hash)});
   }
   return t;
 }
@@ -87,14 +86,14 @@ support::table make_csv(std::vector<run_result> const& results) {
 // Has a row per run and seed, and a column per step at which the first run was evaluated.
 support::table make_seeds_table(std::vector<run_result> const& results) {
   support::table t{"Validation loss by step", {"run", "seed"}, {}};
-  for (auto const& r : results) t.rows.push_back({r.name, fmt::format("{}", r.seed)});
+  for (auto const& r : results) t.rows.push_back({r.name, std::format("{}", r.seed)});
   for (auto const& evaluated : results[0].steps) {
     if (!std::isfinite(evaluated.validation)) continue;
-    t.columns.push_back(fmt::format("{}", evaluated.step));
+    t.columns.push_back(std::format("{}", evaluated.step));
     for (std::size_t i = 0; i < results.size(); ++i) {
       auto const own = std::ranges::find(results[i].steps, evaluated.step, &step_record::step);
       bool const has_loss = own != results[i].steps.end() && std::isfinite(own->validation);
-      t.rows[i].push_back(has_loss ? fmt::format("{:.4f}", own->validation) : "-");
+      t.rows[i].push_back(has_loss ? std::format("{:.4f}", own->validation) : "-");
     }
   }
   return t;
@@ -155,7 +154,7 @@ void write_curve(std::filesystem::path const& path, std::vector<step_record> con
       "gradient_norm,skipped\n";
   for (auto const& s : steps) {
     auto const& b = s.sync.bytes;
-    fmt::format_to(std::back_inserter(out), "{},{},{},{},{},{},{},{},{},{},{:d}\n", s.step, s.loss,
+    std::format_to(std::back_inserter(out), "{},{},{},{},{},{},{},{},{},{},{:d}\n", s.step, s.loss,
                    s.validation, s.lr, s.sync.density, b.values, b.weights, b.mask, b.control,
                    s.sync.gradient_norm, s.sync.skipped);
   }

@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 #include "train_gpt/settings.hpp"
 
-#include <fmt/format.h>
-
 #include <cstddef>
+#include <format>
 #include <scape/optim/recipe.hpp>
 #include <scape/wire.hpp>
 
@@ -140,7 +139,7 @@ settings parse_settings(int argc, char const* const* argv) {
   support::check(s.shape);
   if (s.batch % s.micro_batches != 0) {
     throw support::usage_error(
-        fmt::format("--micro-batches {} does not divide --batch {}", s.micro_batches, s.batch));
+        std::format("--micro-batches {} does not divide --batch {}", s.micro_batches, s.batch));
   }
   if (!s.recipe_name.empty() && s.optimizer.starts_with("dense")) {
     throw support::usage_error("--recipe needs a sparse run");
@@ -187,7 +186,7 @@ run make_run(settings const& s, std::string const& optimizer, double density, st
     r.sync.master_weights = false;
     return r;
   }
-  r.name += fmt::format("-{:g}", 100 * density);
+  r.name += std::format("-{:g}", 100 * density);
   auto const own = optimizer == "scape-adamw" ? s.sparse_adamw : recipe_of_flags(s);
   r.lr *= own.lr_factor;
   r.delayed = own.delay > 0;
@@ -223,7 +222,7 @@ std::vector<run> make_runs(settings const& s) {
   }
   if (s.resume) migrations::add_literal_runs(s, runs);
   for (std::size_t i = 0; i < runs.size(); ++i) {
-    runs[i].number = fmt::format(" ({} of {})", i + 1, runs.size());
+    runs[i].number = std::format(" ({} of {})", i + 1, runs.size());
   }
   return runs;
 }

@@ -4,17 +4,17 @@
 //! Trains a small byte-level GPT with data-parallel ranks that send each other a part of their
 //! gradients and weights. settings.cpp has the command line, and the runs that are compared.
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <atomic>
 #include <cmath>
 #include <csignal>
 #include <cstdint>
 #include <filesystem>
+#include <format>
 #include <limits>
 #include <memory>
 #include <optional>
+#include <print>
 #include <string>
 #include <vector>
 
@@ -150,7 +150,7 @@ run_result train(Comm& comm, settings const& s, run const& r, support::corpus co
       validation = support::held_out_loss(comm, model, weights, text.held_out, batch, 1024);
     }
     if (first) result.steps.push_back({step + 1, all.loss, validation, lr, sync});
-    progress.update(step + 1, fmt::format("{}{}  loss {:.3f}", r.name, r.number, all.loss));
+    progress.update(step + 1, std::format("{}{}  loss {:.3f}", r.name, r.number, all.loss));
     bool const due = s.checkpoint_every > 0 && (step + 1) % s.checkpoint_every == 0;
     if (last || due || stopping) {
       if (first) write_curve(curve, result.steps);  // before the checkpoint that goes on from it
@@ -168,7 +168,7 @@ std::string recipe_note(settings const& s) {
            "needs 30, and 10 is for 2000 steps and more.";
   }
   auto const r = make_run(s, s.optimizer.empty() ? "scape-adamw" : s.optimizer, 1, s.seed);
-  return fmt::format(
+  return std::format(
       "{} has damping {}, delay {}, beta1 {:g}, a peak learning rate of {:g} and {} steps of "
       "sparsity warm-up.",
       r.optimizer, s.sparse_adamw.damping, s.sparse_adamw.delay, r.sync.beta1, r.lr,
@@ -183,7 +183,7 @@ int train_all(Comm& comm, settings const& s, support::corpus const& text,
     if (other == fingerprint) continue;
     throw support::usage_error("the ranks have different arguments or texts; give all the same");
   }
-  auto const about = fmt::format(
+  auto const about = std::format(
       "{} layers, width {}, context {}: {} parameters. {} ranks with {} sequences each, {} steps. "
       "A number in a run's name: percent of the matrices' elements sent per step; norms and biases "
       "are always sent. {}",
@@ -198,8 +198,8 @@ int train_all(Comm& comm, settings const& s, support::corpus const& text,
   }
   bool const finished = results.back().finished;
   if (comm.rank() == 0) {
-    fmt::print("{}\n{}\nReport: {}\n", table, about, (s.out / "report.html").string());
-    if (!finished) fmt::print(stderr, "train_gpt: interrupted; repeat the command with --resume\n");
+    std::println("{}\n{}\nReport: {}", table, about, (s.out / "report.html").string());
+    if (!finished) std::println(stderr, "train_gpt: interrupted; repeat the command with --resume");
   }
   return finished ? 0 : 130;
 }

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 # Uses scape in the given WAY from a project in the empty folder WORK.
 # OPTIONS may list more arguments for that project's configuration.
-cmake_minimum_required(VERSION 3.22)
+cmake_minimum_required(VERSION 4.4)
 file(REMOVE_RECURSE ${WORK})
 file(MAKE_DIRECTORY ${WORK})
 

@@ -22,7 +22,7 @@ macro(check_language)
 endmacro()
 END
 cat >"$work/choose.cmake" <<END
-cmake_minimum_required(VERSION 3.22)
+cmake_minimum_required(VERSION 4.4)
 set(CMAKE_MODULE_PATH "$work")
 include("$2/examples/pytorch/ScapeFindCuda.cmake")
 message(STATUS "CUDA \${SCAPE_CUDA} \${CMAKE_CUDA_COMPILER}")

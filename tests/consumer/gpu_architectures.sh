@@ -7,7 +7,7 @@ cmake=$1 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 unset CUDAARCHS
 cat >"$work/choose.cmake" <<END
-cmake_minimum_required(VERSION 3.22)
+cmake_minimum_required(VERSION 4.4)
 macro(add_compile_options option)
   string(REGEX MATCH "sm_[0-9]+" code "\${option}")
   list(APPEND CMAKE_CUDA_ARCHITECTURES \${code})

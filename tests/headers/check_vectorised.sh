@@ -7,9 +7,7 @@ set -eu
 passes=$2/scape/detail/host/update.hpp
 loops=$(awk "/for \\(/ { loop = NR } / Rule::update\\(/ { print loop }" "$passes")
 test -n "$loops"
-# g++ 11 needs a tuning that allows gather instructions, as in cmake/ScapeGpuNodes.cmake.
-case $("$1" -dumpversion) in 11*) tune=haswell ;; *) tune=generic ;; esac
-found=$("$1" -std=c++20 -O3 -march=x86-64-v3 -mtune=$tune -fopt-info-vec-optimized \
+found=$("$1" -std=c++20 -O3 -march=x86-64-v3 -fopt-info-vec-optimized \
   -DRULE="$3" -I"$2" \
   -S -o /dev/null "$(dirname "$0")/vectorised_rule.cpp" 2>&1) || { echo "$found" && exit 1; }
 for line in $loops; do

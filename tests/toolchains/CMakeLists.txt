@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 # This project builds a small part of the tests, for .ci/toolchains.sh to run with other compilers.
-cmake_minimum_required(VERSION 3.22)
+cmake_minimum_required(VERSION 4.4)
 project(scape_toolchains LANGUAGES CXX)
 
 set(SCAPE_PRIMITIVES_OPTIMIZATION -Og CACHE STRING "Optimization flags of the primitives' tests")

@@ -4,11 +4,10 @@
 //! Times dense and sparse steps over MPI: a run per optimizer and density,
 //! appended to network.csv, and all runs of that file as network.html and network.svg.
 
-#include <fmt/format.h>
-
 #include <cstdio>
 #include <exception>
 #include <filesystem>
+#include <print>
 #include <string>
 
 #include <scape/comm/mpi.hpp>
@@ -53,7 +52,7 @@ int main(int argc, char** argv) {
       }
       network::measure(comm, s, [&](network::measurement const& m) {
         if (!first) return;
-        fmt::print("{}", network::line(m));
+        std::print("{}", network::line(m));
         std::fflush(stdout);
         network::append(file, {m});
       });
@@ -64,7 +63,7 @@ int main(int argc, char** argv) {
       }
       return 0;
     } catch (std::exception const& e) {
-      fmt::print(stderr, "network: {}\n", e.what());
+      std::println(stderr, "network: {}", e.what());
       throw;  // which ends all processes
     }
   });

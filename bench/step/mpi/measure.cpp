@@ -1,13 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 #include "measure.hpp"
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <array>
 #include <chrono>
 #include <cstdint>
 #include <filesystem>
+#include <format>
 #include <fstream>
 #include <functional>
 #include <iterator>
@@ -66,10 +65,10 @@ std::vector<scape::sparse_optimizer_options> sparse_runs(settings const& s) {
 }
 
 std::string name_of(scape::sparse_optimizer_options const& o) {
-  auto name = fmt::format("SCAPE {:.6g} %", 100 * o.density);
-  if (o.delay > 0) name += fmt::format(" delay={}", o.delay);
-  if (o.max_norm > 0) name += fmt::format(" max_norm={}", o.max_norm);
-  if (o.buckets > 0) name += fmt::format(" buckets={}", o.buckets);
+  auto name = std::format("SCAPE {:.6g} %", 100 * o.density);
+  if (o.delay > 0) name += std::format(" delay={}", o.delay);
+  if (o.max_norm > 0) name += std::format(" max_norm={}", o.max_norm);
+  if (o.buckets > 0) name += std::format(" buckets={}", o.buckets);
   return name;
 }
 

@@ -1,12 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 #include "report.hpp"
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <array>
 #include <cmath>
 #include <cstddef>
+#include <format>
 #include <iterator>
 #include <map>
 #include <utility>
@@ -31,7 +30,7 @@ measurement const* dense_of(std::vector<measurement> const& all, std::size_t i) 
 
 std::string ratio_to_dense(std::vector<measurement> const& all, std::size_t i) {
   auto const* dense = dense_of(all, i);
-  return dense == nullptr ? "" : fmt::format("{:.2f}x", dense->step / all[i].step);
+  return dense == nullptr ? "" : std::format("{:.2f}x", dense->step / all[i].step);
 }
 
 double off(measurement const& m) { return 100 * (m.predicted / m.step - 1); }
@@ -43,11 +42,11 @@ support::table step_table(std::vector<measurement> const& all) {
                    {}};
   for (std::size_t i = 0; i < all.size(); ++i) {
     auto const& m = all[i];
-    t.rows.push_back({m.link, std::to_string(m.hosts), m.run, fmt::format("{:.1f}", m.compute),
-                      fmt::format("{:.1f}", m.step), ratio_to_dense(all, i),
-                      fmt::format("{:.1f}", m.predicted), fmt::format("{:+.1f} %", off(m)),
-                      fmt::format("{:.3f}", 1e-6 * m.counted),
-                      fmt::format("{:.4f}", m.wire > 0 ? m.counted / m.wire : 0)});
+    t.rows.push_back({m.link, std::to_string(m.hosts), m.run, std::format("{:.1f}", m.compute),
+                      std::format("{:.1f}", m.step), ratio_to_dense(all, i),
+                      std::format("{:.1f}", m.predicted), std::format("{:+.1f} %", off(m)),
+                      std::format("{:.3f}", 1e-6 * m.counted),
+                      std::format("{:.4f}", m.wire > 0 ? m.counted / m.wire : 0)});
   }
   return t;
 }
@@ -57,7 +56,7 @@ support::table phase_table(std::vector<measurement> const& all) {
   for (auto const* name : phase_names) t.columns.emplace_back(name);
   for (auto const& m : all) {
     t.rows.push_back({m.link, std::to_string(m.hosts), m.run});
-    for (auto const x : m.phases) t.rows.back().push_back(fmt::format("{:.2f}", x));
+    for (auto const x : m.phases) t.rows.back().push_back(std::format("{:.2f}", x));
   }
   return t;
 }
@@ -66,8 +65,8 @@ support::table link_table(std::vector<measurement> const& all) {
   support::table t{"Calibration", {"link", "hosts", "latency, us", "bandwidth, MB/s"}, {}};
   for (auto const& m : all) {
     if (m.run != "dense fp32") continue;
-    t.rows.push_back({m.link, std::to_string(m.hosts), fmt::format("{:.0f}", 1e6 * m.latency),
-                      fmt::format("{:.1f}", 1e-6 * m.bandwidth)});
+    t.rows.push_back({m.link, std::to_string(m.hosts), std::format("{:.0f}", 1e6 * m.latency),
+                      std::format("{:.1f}", 1e-6 * m.bandwidth)});
   }
   return t;
 }
@@ -76,7 +75,7 @@ std::string median_error(std::vector<measurement> const& all) {
   std::vector<double> errors;
   for (auto const& m : all) errors.push_back(std::abs(off(m)));
   std::ranges::sort(errors);
-  return fmt::format("The cost model is off by {:.1f} % in the median and {:.1f} % at worst.",
+  return std::format("The cost model is off by {:.1f} % in the median and {:.1f} % at worst.",
                      errors[errors.size() / 2], errors.back());
 }
 
@@ -87,7 +86,7 @@ std::string charts(std::vector<measurement> const& all) {
     if (!std::isfinite(m.bandwidth)) continue;  // a lone host
     auto& c =
         charts
-            .try_emplace(m.hosts, support::chart{fmt::format("Step on {} hosts", m.hosts),
+            .try_emplace(m.hosts, support::chart{std::format("Step on {} hosts", m.hosts),
                                                  "measured bandwidth of a link, MB/s, log scale",
                                                  "log10 of milliseconds",
                                                  "Dots are measured, lines are the model's.",
@@ -122,15 +121,15 @@ std::string svg(std::vector<measurement> const& all) {
   std::string out;
   auto const to = std::back_inserter(out);
   auto const rectangle = [&](double x, double y, double w, char const* colour) {
-    fmt::format_to(to, R"(<rect x="{:.1f}" y="{:.1f}" width="{:.2f}" height="15" fill="{}"/>)", x,
+    std::format_to(to, R"(<rect x="{:.1f}" y="{:.1f}" width="{:.2f}" height="15" fill="{}"/>)", x,
                    y, w, colour);
   };
   auto const label = [&](double x, double y, std::string const& text) {
-    fmt::format_to(to, "<text x=\"{:.1f}\" y=\"{:.1f}\">{}</text>\n", x, y + 12,
+    std::format_to(to, "<text x=\"{:.1f}\" y=\"{:.1f}\">{}</text>\n", x, y + 12,
                    support::escape_html(text));
   };
   auto const height = top + row * static_cast<double>(all.size()) + 10;
-  fmt::format_to(to,
+  std::format_to(to,
                  R"(<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {} {}" role="img" )"
                  R"(font-family="Helvetica, Arial, sans-serif" font-size="12">)"
                  "<title>Phases of a step, in parts of the dense one</title>\n"
@@ -146,7 +145,7 @@ std::string svg(std::vector<measurement> const& all) {
     auto const y = top + row * static_cast<double>(i);
     auto const* dense = dense_of(all, i);
     auto const scale = bar / (dense == nullptr ? m.step : std::max(dense->step, m.step));
-    label(10, y, fmt::format("{}, {} hosts: {}", m.link, m.hosts, m.run));
+    label(10, y, std::format("{}, {} hosts: {}", m.link, m.hosts, m.run));
     auto x = left;
     for (std::size_t k = 0; k < m.phases.size(); ++k) {
       rectangle(x, y, m.phases[k] * scale, colours[k]);
@@ -154,18 +153,18 @@ std::string svg(std::vector<measurement> const& all) {
     }
     label(
         std::max(x, left + m.step * scale) + 8, y,
-        fmt::format("{:.1f} ms  {}", m.step, m.run == "dense fp32" ? "" : ratio_to_dense(all, i)));
+        std::format("{:.1f} ms  {}", m.step, m.run == "dense fp32" ? "" : ratio_to_dense(all, i)));
   }
   return out + "</svg>\n";
 }
 
 std::string line(measurement const& m) {
-  return fmt::format("{:10} {:2} hosts  {:32} step {:9.1f} ms  model {:9.1f} ms  {:10.3f} MB\n",
+  return std::format("{:10} {:2} hosts  {:32} step {:9.1f} ms  model {:9.1f} ms  {:10.3f} MB\n",
                      m.link, m.hosts, m.run, m.step, m.predicted, 1e-6 * m.counted);
 }
 
 std::string html(std::vector<measurement> const& all, std::string const& command) {
-  auto out = fmt::format(
+  auto out = std::format(
       "<p>Wall time of whole steps, median over steps and ranks. Bytes are those that the hosts' "
       "network interfaces have received, headers and launcher included. {}</p>\n",
       median_error(all));

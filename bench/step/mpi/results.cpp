@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 #include "results.hpp"
 
-#include <fmt/format.h>
-
+#include <format>
 #include <fstream>
 #include <sstream>
 #include <stdexcept>
@@ -40,8 +39,8 @@ std::string header() {
 void append(std::filesystem::path const& path, std::vector<measurement> const& lines) {
   auto text = std::filesystem::exists(path) ? support::read_file(path) : header() + "\n";
   for (auto const& m : lines) {
-    text += fmt::format("{},{},{},{}", m.link, m.hosts, m.elements, m.run);
-    for_each_number(m, [&](std::string const&, double x) { text += fmt::format(",{:.9g}", x); });
+    text += std::format("{},{},{},{}", m.link, m.hosts, m.elements, m.run);
+    for_each_number(m, [&](std::string const&, double x) { text += std::format(",{:.9g}", x); });
     text += '\n';
   }
   support::write_atomically(path, text);
@@ -69,7 +68,7 @@ std::vector<measurement> read(std::filesystem::path const& path) {
       m.run = cell();
       for_each_number(m, [&](std::string const&, double& x) { x = std::stod(cell()); });
     } catch (std::logic_error const&) {  // stoi and its kin
-      throw std::runtime_error(fmt::format("line {} of '{}' is no measurement of this program",
+      throw std::runtime_error(std::format("line {} of '{}' is no measurement of this program",
                                            result.size() + 2, path.string()));
     }
     result.push_back(m);

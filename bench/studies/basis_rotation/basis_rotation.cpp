@@ -4,11 +4,11 @@
 //! How many more steps do Adam and rotated Adam need with delayed gradients? The experiments, and
 //! the command line of these and of sync_experiment.hpp.
 
-#include <fmt/format.h>
-
 #include <filesystem>
+#include <format>
 #include <mutex>
 #include <numeric>
+#include <print>
 #include <string>
 #include <vector>
 
@@ -116,9 +116,9 @@ std::vector<measurement> make_measurements(settings const& s) {
 }
 
 std::string steps_cell(measurement const& m) {
-  if (auto const steps = m.steps()) return fmt::format("{:.0f}", *steps);
+  if (auto const steps = m.steps()) return std::format("{:.0f}", *steps);
   auto const late = std::ranges::find_if(m.seeds, [](auto const& r) { return !r.steps; });
-  return fmt::format("({:.3f})", late->losses.back().second);
+  return std::format("({:.3f})", late->losses.back().second);
 }
 
 char const* budget_name(refresh_budget budget) {
@@ -128,11 +128,11 @@ char const* budget_name(refresh_budget budget) {
 // A row per method, a column per number of stages.
 support::table steps_table(settings const& s, std::vector<measurement> const& all) {
   support::table t{
-      fmt::format("Steps to a validation loss of {:g}, by number of stages", s.task.target),
+      std::format("Steps to a validation loss of {:g}, by number of stages", s.task.target),
       {"method"},
       {}};
   if (s.wants("delay")) {
-    for (auto const p : s.stages) t.columns.push_back(fmt::format("P = {}", p));
+    for (auto const p : s.stages) t.columns.push_back(std::format("P = {}", p));
     t.columns.emplace_back("slowdown");
   }
   if (s.wants("stashing")) t.columns.emplace_back("no stashing");
@@ -145,7 +145,7 @@ support::table steps_table(settings const& s, std::vector<measurement> const& al
     row.push_back(steps_cell(*m));
     if (m->run.stashing && row.size() == 1 + s.stages.size()) {
       auto const first = (m + 1 - std::ssize(s.stages))->steps(), last = m->steps();
-      row.push_back(first && last ? fmt::format("{:.1f}x", *last / *first) : "-");
+      row.push_back(first && last ? std::format("{:.1f}x", *last / *first) : "-");
     }
   }
   return t;
@@ -153,7 +153,7 @@ support::table steps_table(settings const& s, std::vector<measurement> const& al
 
 support::table budget_table(settings const& s, std::vector<measurement> const& all) {
   support::table t{
-      fmt::format("A refresh every {} steps, distributed in three ways, at the most stages",
+      std::format("A refresh every {} steps, distributed in three ways, at the most stages",
                   s.budget_interval),
       {"method", "budget", "steps"},
       {}};
@@ -171,7 +171,7 @@ support::table rates_table(std::vector<measurement> const& all) {
     auto const [low, high] = std::ranges::minmax(m.search.trials(), {}, &rate_search::trial::lr);
     t.rows.push_back({std::string(m.run.how.name), std::to_string(m.run.stages),
                       m.run.stashing ? "yes" : "no", m.of_budget ? budget_name(m.run.budget) : "-",
-                      fmt::format("{:g}", m.run.lr), fmt::format("{:g} to {:g}", low.lr, high.lr),
+                      std::format("{:g}", m.run.lr), std::format("{:g} to {:g}", low.lr, high.lr),
                       m.search.best_is_inside() ? "inside" : "at the edge"});
   }
   return t;
@@ -189,7 +189,7 @@ void add_row(support::table& t, delayed_run const& run, double lr, std::uint64_t
              std::initializer_list<std::string> others) {
   t.rows.push_back({std::string(run.how.name), std::to_string(run.stages),
                     run.stashing ? "yes" : "no", budget_name(run.budget),
-                    std::to_string(run.refresh_interval), fmt::format("{:g}", lr),
+                    std::to_string(run.refresh_interval), std::format("{:g}", lr),
                     std::to_string(seed)});
   t.rows.back().insert(t.rows.back().end(), others);
 }
@@ -199,8 +199,8 @@ support::table runs_table(std::vector<measurement> const& all) {
   for (auto const& m : all) {
     for (auto seed = m.run.seed; auto const& r : m.seeds) {
       add_row(t, m.run, m.run.lr, seed++,
-              {r.steps ? fmt::format("{:.1f}", *r.steps) : "",
-               fmt::format("{:.5f}", r.losses.back().second), std::to_string(r.refreshes)});
+              {r.steps ? std::format("{:.1f}", *r.steps) : "",
+               std::format("{:.5f}", r.losses.back().second), std::to_string(r.refreshes)});
     }
   }
   return t;
@@ -212,7 +212,7 @@ support::table losses_table(std::vector<measurement> const& all) {
   for (auto const& m : all) {
     auto const add = [&](double lr, std::uint64_t seed, delayed_result const& r) {
       for (auto const& [step, loss] : r.losses) {
-        add_row(t, m.run, lr, seed, {std::to_string(step), fmt::format("{:.5f}", loss)});
+        add_row(t, m.run, lr, seed, {std::to_string(step), std::format("{:.5f}", loss)});
       }
     };
     for (auto const& trial : m.search.trials()) add(trial.lr, m.run.seed, trial.result);
@@ -252,22 +252,22 @@ std::string run_delays(settings const& s, support::corpus const& text) {
     std::lock_guard const lock(mutex);
     all[k] = std::move(m);
     support::write_atomically(s.out / "runs.csv", csv(runs_table(all)));
-    progress.update(++done, fmt::format("{}, {} stages: {} at lr {:g}", all[k].run.how.name,
+    progress.update(++done, std::format("{}, {} stages: {} at lr {:g}", all[k].run.how.name,
                                         all[k].run.stages, steps_cell(all[k]), all[k].run.lr));
   });
   support::write_atomically(s.out / "losses.csv", csv(losses_table(all)));
 
-  auto const note = fmt::format(
+  auto const note = std::format(
       "Means of {} seeds at the learning rate that was the fastest with the first one. In brackets "
       "the loss after {} steps where the target was not reached.",
       s.seeds, s.task.max_steps);
   auto body = "<p>" + note + "</p>\n";
   for (auto const& t : {steps_table(s, all), budget_table(s, all), rates_table(all)}) {
     if (t.rows.empty()) continue;
-    fmt::print("{}\n", support::text(t));
+    std::println("{}", support::text(t));
     body += html(t);
   }
-  fmt::print("{}\n\n", note);
+  std::println("{}\n", note);
   return s.wants("delay") ? body + figure_html(steps_chart(all)) : body;
 }
 
@@ -277,7 +277,7 @@ void run_all(settings const& s, std::string const& command) {
   if (s.wants("sync")) {
     auto const table = run_experiment(s.sync, text);
     support::write_atomically(s.out / "sync.csv", csv(table));
-    fmt::print("{}\n", support::text(table));
+    std::println("{}", support::text(table));
     body += html(table);
   }
   support::write_atomically(
@@ -286,7 +286,7 @@ void run_all(settings const& s, std::string const& command) {
                          .heading = "Rotated Adam with delayed or sparse gradients",
                          .body = body,
                          .command = command}));
-  fmt::print("Report: {}\n", (s.out / "report.html").string());
+  std::println("Report: {}", (s.out / "report.html").string());
 }
 
 constexpr std::array wires = {scape::wire::float32, scape::wire::bfloat16, scape::wire::float8,
@@ -298,22 +298,22 @@ void check_delays(settings const& s, CLI::App const& app) {
     for (auto const* option : {"--lr-search", "--beta2", "--weight-decay", "--clip", "--horizon"}) {
       if (app.count(option) == 0) continue;
       throw support::usage_error(
-          fmt::format("{} needs delay, stashing or budget among the --parts", option));
+          std::format("{} needs delay, stashing or budget among the --parts", option));
     }
     return;
   }
   for (auto const p : s.stages) {
     if (p >= 1 && p <= 4 * t.shape.layers) continue;
-    throw support::usage_error(fmt::format("--stages {}: {} layers have 1 to {} stages", p,
+    throw support::usage_error(std::format("--stages {}: {} layers have 1 to {} stages", p,
                                            t.shape.layers, 4 * t.shape.layers));
   }
   if (s.first_rates.size() > 1 && s.first_rates.size() != s.stages.size()) {
-    throw support::usage_error(fmt::format("--lr-search has {} rates for {} numbers of --stages",
+    throw support::usage_error(std::format("--lr-search has {} rates for {} numbers of --stages",
                                            s.first_rates.size(), s.stages.size()));
   }
   if (t.horizon > 0 && t.horizon <= t.warmup) {
     throw support::usage_error(
-        fmt::format("--horizon {} is not beyond --warmup {}", t.horizon, t.warmup));
+        std::format("--horizon {} is not beyond --warmup {}", t.horizon, t.warmup));
   }
 }
 
@@ -322,13 +322,13 @@ void complete_sync(settings& s, CLI::App const& app) {
   for (auto const* option :
        {"--ranks", "--sync-lr", "--sync-steps", "--density", "--wire", "--skew"}) {
     if (s.wants("sync") || app.count(option) == 0) continue;
-    throw support::usage_error(fmt::format("{} needs sync among the --parts", option));
+    throw support::usage_error(std::format("{} needs sync among the --parts", option));
   }
   auto& run = s.sync.base;
   if (app.count("--ranks") == 0) run.ranks = static_cast<int>(std::gcd(s.task.batch, run.ranks));
   if (s.task.batch % run.ranks != 0) {
     throw support::usage_error(
-        fmt::format("--batch {} is not a multiple of --ranks {}", s.task.batch, run.ranks));
+        std::format("--batch {} is not a multiple of --ranks {}", s.task.batch, run.ranks));
   }
   run.shape = s.task.shape;
   run.batch = s.task.batch;

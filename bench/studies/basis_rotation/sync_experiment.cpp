@@ -1,11 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 #include "sync_experiment.hpp"
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <cmath>
 #include <cstddef>
+#include <format>
 #include <mutex>
 #include <string>
 #include <utility>
@@ -30,14 +29,14 @@ std::vector<std::string> row_of(sync_run const& run, int ranks, sync_result cons
   std::vector<std::string> row = {
       std::string(run.how.name),
       std::to_string(run.seed),
-      fmt::format("{:g}", run.lr),
+      std::format("{:g}", run.lr),
       std::to_string(ranks),
-      fmt::format("{:g}", run.density),
+      std::format("{:g}", run.density),
       std::string(wire_name(run.format)),
-      fmt::format("{:.1f}", 100 * static_cast<double>(result.bytes) / dense),
-      fmt::format("{:.4f}", result.loss),
-      fmt::format("{:+.4f}", result.loss - reference.loss),
-      fmt::format("{:.2g}", distance)};
+      std::format("{:.1f}", 100 * static_cast<double>(result.bytes) / dense),
+      std::format("{:.4f}", result.loss),
+      std::format("{:+.4f}", result.loss - reference.loss),
+      std::format("{:.2g}", distance)};
   if (run.data != rank_data::alike) {
     row.emplace_back(ranks == 1 ? "all" : run.data == rank_data::mixed ? "mixed" : "skewed");
   }
@@ -49,7 +48,7 @@ support::corpus join(std::vector<std::string> const& paths, sync_run const& run)
   auto const kinds = std::ssize(paths);
   if (kinds < 2 || run.ranks % kinds != 0) {
     throw support::usage_error(
-        fmt::format("--skew has {} texts; it needs two or more, and a divisor of --ranks {}", kinds,
+        std::format("--skew has {} texts; it needs two or more, and a divisor of --ranks {}", kinds,
                     run.ranks));
   }
   std::vector<support::corpus> texts;
@@ -131,11 +130,11 @@ support::table run_experiment(sync_experiment const& e, support::corpus const& t
     by_method[i] =
         measure(e, e.methods[i], e.skew.empty() ? text : joined, [&](sync_run const& run) {
           std::lock_guard const lock(mutex);
-          progress.update(++finished, fmt::format("sync: {}, seed {}", run.how.name, run.seed));
+          progress.update(++finished, std::format("sync: {}, seed {}", run.how.name, run.seed));
         });
   });
   support::table table{
-      fmt::format("Data-parallel training for {} steps: bytes in % of a dense all-reduce, "
+      std::format("Data-parallel training for {} steps: bytes in % of a dense all-reduce, "
                   "validation loss, and loss and largest weight difference against one rank",
                   e.base.steps),
       {"method", "seed", "lr", "ranks", "density", "wire", "bytes", "loss", "loss_difference",

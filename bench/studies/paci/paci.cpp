@@ -4,13 +4,13 @@
 //! Trains a small GPT in pipeline stages, synchronously and asynchronously, with equal batches per
 //! optimizer step, and compares the time to equal losses. The experiments.
 
-#include <fmt/format.h>
-
 #include <array>
 #include <cmath>
 #include <deque>
 #include <filesystem>
+#include <format>
 #include <optional>
+#include <print>
 #include <scape/comm/threads.hpp>
 #ifdef SCAPE_EXAMPLES_MPI
 #include <scape/comm/mpi.hpp>
@@ -42,7 +42,7 @@ struct run {
   std::uint64_t seed = 1;
 
   [[nodiscard]] std::string name() const {
-    return fmt::format("{}-{}", flush ? "flush" : window == 1 ? "async" : "paci", window);
+    return std::format("{}-{}", flush ? "flush" : window == 1 ? "async" : "paci", window);
   }
 };
 
@@ -158,12 +158,12 @@ arrival at_target(settings const& s, run_result const& r, std::vector<run_result
 }
 
 std::string finite_or(double value, int decimals, char const* otherwise) {
-  return std::isfinite(value) ? fmt::format("{:.{}f}", value, decimals) : otherwise;
+  return std::isfinite(value) ? std::format("{:.{}f}", value, decimals) : otherwise;
 }
 
 // A row per schedule: means over the seeds, of drift and micro-batches in flight the largest.
 support::table make_table(settings const& s, std::vector<run_result> const& all) {
-  support::table t{fmt::format("{} stages, {} replicas, {} steps of {} sequences, {}{}", s.stages,
+  support::table t{std::format("{} stages, {} replicas, {} steps of {} sequences, {}{}", s.stages,
                                s.replicas, s.training.steps, s.training.batch * s.replicas,
                                s.training.optimizer, s.training.damping > 0 ? ", damped" : ""),
                    {"run", "utilisation", "drift", "in flight", "skipped", "loss", "vs. flush",
@@ -194,10 +194,10 @@ support::table make_table(settings const& s, std::vector<run_result> const& all)
     }
     if (flush_loss == 0) flush_loss = loss;
     t.rows.push_back(
-        {first.run.name(), fmt::format("{:.3f}", busy), std::to_string(most.drift),
-         std::to_string(most.in_flight), std::to_string(most.skipped), fmt::format("{:.4f}", loss),
-         s.flush_windows.empty() ? "-" : fmt::format("{:+.4f}", loss - flush_loss),
-         fmt::format("{:.1f}", end), finite_or(to_target, 1, "-"), finite_or(steps, 0, "-")});
+        {first.run.name(), std::format("{:.3f}", busy), std::to_string(most.drift),
+         std::to_string(most.in_flight), std::to_string(most.skipped), std::format("{:.4f}", loss),
+         s.flush_windows.empty() ? "-" : std::format("{:+.4f}", loss - flush_loss),
+         std::format("{:.1f}", end), finite_or(to_target, 1, "-"), finite_or(steps, 0, "-")});
   }
   return t;
 }
@@ -213,9 +213,9 @@ support::table make_csv(settings const& s, std::vector<run_result> const& all) {
     for (auto const& stage : r.stages) hash = support::mix(hash ^ stage.weights_hash);
     auto const arrived = at_target(s, r, all);
     t.rows.push_back(
-        {r.run.name(), std::to_string(r.run.seed), fmt::format("{}", means(r).back().y),
-         fmt::format("{:.3f}", r.losses.back().x), finite_or(arrived.seconds, 3, ""),
-         std::to_string(drift), fmt::format("{:016x}", hash), finite_or(arrived.steps, 0, "")});
+        {r.run.name(), std::to_string(r.run.seed), std::format("{}", means(r).back().y),
+         std::format("{:.3f}", r.losses.back().x), finite_or(arrived.seconds, 3, ""),
+         std::to_string(drift), std::format("{:016x}", hash), finite_or(arrived.steps, 0, "")});
   }
   return t;
 }
@@ -223,13 +223,13 @@ support::table make_csv(settings const& s, std::vector<run_result> const& all) {
 // The first passes of a run's first replica: a row per stage, with gaps where it waits.
 std::string timeline_html(settings const& s, run_result const& r, double seconds) {
   constexpr double width = 1000, row = 22;
-  std::string out = fmt::format(
+  std::string out = std::format(
       "<figure><figcaption>The first passes of {}: forward blue, backward green, steps "
       "red</figcaption>\n<svg viewBox=\"0 0 {} {}\">",
       r.run.name(), width, row * s.stages);
   auto const draw = [&](event const& e, double y, double height, int colour) {
     auto const pixels = std::max(2.0, width * (e.end - e.begin) / seconds - 1);
-    out += fmt::format(
+    out += std::format(
         R"svg(<rect x="{:.1f}" y="{}" width="{:.1f}" height="{}" fill="var(--series-{})"/>)svg",
         width * e.begin / seconds, y, pixels, height, colour);
   };
@@ -266,13 +266,13 @@ void write_report(settings const& s, std::vector<run_result> const& all,
     loss.curves.push_back({r.run.name(), loss.curves.size(), support::smooth(r.losses)});
     timelines += timeline_html(s, r, shown);
   }
-  fmt::print("{}\n", text(table));
+  std::println("{}", text(table));
   support::write_atomically(s.out / "report.html",
                             html(support::page{.program = "paci",
                                                .heading = "Pipelines with and without a flush",
                                                .body = html(table) + figure_html(loss) + timelines,
                                                .command = command}));
-  fmt::print("Report: {}\n", (s.out / "report.html").string());
+  std::println("Report: {}", (s.out / "report.html").string());
 }
 
 // Every rank calls it; rank 0 prints and writes.
@@ -288,7 +288,7 @@ void train_all(place<Comm> at, settings const& s, support::corpus const& text,
   std::vector<run_result> results;
   for (auto const& r : runs) {
     results.push_back(train(at, s, r, text));
-    progress.update(std::ssize(results), fmt::format("{}, seed {}: loss {:.4f}", r.name(), r.seed,
+    progress.update(std::ssize(results), std::format("{}, seed {}: loss {:.4f}", r.name(), r.seed,
                                                      means(results.back()).back().y));
     if (at.world.rank() > 0) continue;
     support::write_atomically(s.out / "summary.csv", csv(make_csv(s, results)));
@@ -335,7 +335,7 @@ void select_refreshes(settings& s, CLI::App const& app) {
   bool const rotates = s.training.optimizer.ends_with("lateral");
   for (auto const* option : {"--interval", "--budget"}) {
     if (rotates || app.count(option) == 0) continue;
-    throw support::usage_error(fmt::format("{} needs a rotated Adam as the --optimizer", option));
+    throw support::usage_error(std::format("{} needs a rotated Adam as the --optimizer", option));
   }
   if (s.budget == "stage-aware") s.training.budget = scape::refresh_budget::stage_aware;
 }
@@ -349,7 +349,7 @@ void check(settings const& s) {
   }
   support::check(s.training.shape);
   if (s.stages > s.training.shape.layers + 2) {
-    throw support::usage_error(fmt::format("--stages is {}; {} blocks, embedding and head are {}",
+    throw support::usage_error(std::format("--stages is {}; {} blocks, embedding and head are {}",
                                            s.stages, s.training.shape.layers,
                                            s.training.shape.layers + 2));
   }
@@ -357,11 +357,11 @@ void check(settings const& s) {
     for (auto const window : *windows) {
       if (std::ranges::count(*windows, window) > 1) {
         throw support::usage_error(
-            fmt::format("the window {} is there twice; --seeds repeats runs", window));
+            std::format("the window {} is there twice; --seeds repeats runs", window));
       }
       if (s.training.batch % window == 0) continue;
       throw support::usage_error(
-          fmt::format("--batch {} is not a multiple of the window {}", s.training.batch, window));
+          std::format("--batch {} is not a multiple of the window {}", s.training.batch, window));
     }
   }
 }
@@ -460,7 +460,7 @@ int main(int argc, char** argv) {
     mpi.emplace(argc, argv);
     scape::mpi_communicator world(MPI_COMM_WORLD, {.deadline = deadline});
     if (world.size() != ranks) {
-      throw support::usage_error(fmt::format("{} stages times {} replicas are not {} processes",
+      throw support::usage_error(std::format("{} stages times {} replicas are not {} processes",
                                              s.stages, s.replicas, world.size()));
     }
     train_all<scape::mpi_communicator>(

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 # Trains with an installed scape. The test of the vcpkg port builds this project too.
-cmake_minimum_required(VERSION 3.22)
+cmake_minimum_required(VERSION 4.4)
 project(test_package LANGUAGES CXX)
 
 # The components show that the package has scape's own CMake files.

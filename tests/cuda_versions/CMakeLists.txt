@@ -1,13 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
-# A project of its own, built by the stage cuda_oldest of .ci/run. It passes scape's version checks
-# the way a trainer's project would.
-cmake_minimum_required(VERSION 3.25)
-project(scape_oldest_cuda LANGUAGES CXX CUDA)
+# A project of its own, built by the stages cuda_oldest and cuda_newest of .ci/run. It passes
+# scape's version checks the way a trainer's project would.
+cmake_minimum_required(VERSION 4.4)
+project(scape_cuda_versions LANGUAGES CXX CUDA)
 add_subdirectory(../.. scape)
 
 add_executable(trainer trainer.cu)
 target_link_libraries(trainer PRIVATE scape::scape scape::nccl)
-target_compile_definitions(trainer PRIVATE SCAPE_TEST_OLDEST)
 target_compile_options(trainer PRIVATE -Werror=all-warnings -Xcompiler=-Wall,-Wextra,-Werror)
 
 # The other CUDA sources that users compile: the C interface and the PyTorch package.

@@ -24,6 +24,7 @@ struct checkpoint_set {
   //! Compares all members. nvcc does not define the operator that the ordering below implies.
   friend bool operator==(checkpoint_set const&, checkpoint_set const&) = default;
   //! Orders checkpoints from oldest to newest.
+  // NOLINTNEXTLINE(modernize-use-nullptr): clang-tidy 14 misreads the defaulted comparison
   friend auto operator<=>(checkpoint_set const&, checkpoint_set const&) = default;
 };
 

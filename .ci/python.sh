@@ -75,7 +75,7 @@ trains() (
 )
 
 # A release's files and a git URL, without optimization. The wheel is built from the sdist, and has
-# the static CUDA runtime. It is also imported on an old CPU.
+# static CUDA and C++ runtimes. It is also imported on an old CPU.
 wheel_extras() {
   needs_torch || return 0
   local folder=$PWD/build/release cuda=-DSCAPE_CUDA=OFF
@@ -88,7 +88,7 @@ wheel_extras() {
   trains "$folder/installed" "$folder"/*manylinux*.whl
   trains "$folder/cloned" "git+file://$PWD@$(git rev-parse HEAD)#subdirectory=examples/pytorch" \
     --config-settings=cmake.define.{SCAPE_CUDA=OFF,CMAKE_CXX_FLAGS_DEBUG=-O0}
-  if readelf --dynamic "$folder"/installed/scape/_core*.so | grep libcudart; then return 1; fi
+  if readelf --dynamic "$folder"/installed/scape/_core*.so | grep -E 'libcudart|libstdc'; then return 1; fi
   grep -qw avx2 /proc/cpuinfo || { skip 'needs AVX2 to check the import on an old CPU' && return; }
   sh cmake/bootstrap.sh install qemu-user
   (PYTHONPATH=$folder/installed qemu-x86_64 -cpu Nehalem "$env/bin/python" -c 'import scape' || :) \

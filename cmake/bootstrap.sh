@@ -159,7 +159,7 @@ dist() {
   say 'building the sdist, and from it the wheel'
   rm -rf "$work/built" "$work/checked"
   # No manylinux tag allows GCC 16's libstdc++, so the wheel has a private copy.
-  LDFLAGS="-static-libstdc++ -Wl,--exclude-libs,ALL ${LDFLAGS:-}" \
+  LDFLAGS="-static-libstdc++ -Wl,--exclude-libs,ALL,-Bsymbolic ${LDFLAGS:-}" \
     CMAKE_ARGS="-DSCAPE_CUDA=ON -DSCAPE_ALL_GPUS=ON ${SCAPE_CMAKE_OPTIONS:-}" \
     python -m build --outdir "$work/built" "$source/examples/pytorch" ||
     fail 'the build failed; without the CUDA Toolkit, set SCAPE_CMAKE_OPTIONS=-DSCAPE_CUDA=OFF'

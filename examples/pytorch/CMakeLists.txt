@@ -39,7 +39,7 @@ endif()
 if(SCAPE_CUDA)
   # -Og applies to the host code, which mostly launches kernels. nvcc still optimizes the kernels.
   set(CMAKE_CUDA_FLAGS_RELEASE "-Xcompiler=-Og -DNDEBUG" CACHE STRING "Flags of nvcc")
-  enable_language(CUDA)
+  include(ScapeEnableCuda.cmake)
   # An archive is linked last, so an inline function that both have comes from _core's objects.
   add_library(scape_cuda STATIC cpp/cuda_unity.cu)
   target_include_directories(scape_cuda PRIVATE include)

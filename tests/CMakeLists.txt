@@ -27,6 +27,8 @@ if(doctest_FOUND)
   add_library(scape_doctest_main OBJECT support/doctest_main.cpp)
   target_link_libraries(scape_doctest_main PUBLIC scape_development doctest::doctest)
   target_compile_definitions(scape_doctest_main PUBLIC DOCTEST_CONFIG_SUPER_FAST_ASSERTS)
+  # Under clang, doctest 2.4 includes <ciso646>, in which libstdc++ has a #warning.
+  target_compile_options(scape_doctest_main PUBLIC $<$<COMPILE_LANG_AND_ID:CXX,Clang>:-Wno-cpp>)
   target_link_libraries(scape_doctest_main PRIVATE scape_test_flags)
 
   include(host.cmake)

@@ -107,9 +107,9 @@ void refresh(benchmark::State& state) {
   }
 }
 
-void widths(benchmark::internal::Benchmark* b) {
+constexpr auto widths = [](auto* b) {
   b->ArgName("width")->Arg(1024)->Arg(4096)->UseManualTime()->Unit(benchmark::kMillisecond);
-}
+};
 
 }  // namespace
 

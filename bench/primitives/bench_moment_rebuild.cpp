@@ -57,9 +57,9 @@ void rebuild(benchmark::State& state) {
           make_stale);
 }
 
-void densities(benchmark::internal::Benchmark* b) {
+constexpr auto densities = [](auto* b) {
   b->ArgName("percent")->Arg(1)->Arg(10)->Arg(100)->UseManualTime()->Unit(benchmark::kMillisecond);
-}
+};
 
 }  // namespace
 

@@ -110,9 +110,9 @@ void refresh(benchmark::State& state) {
   while (state.KeepRunning()) state.SetIterationTime(seconds());
 }
 
-void widths(benchmark::internal::Benchmark* b) {
+constexpr auto widths = [](auto* b) {
   b->ArgName("width")->Arg(1024)->Arg(4096)->Arg(14336)->UseManualTime();
-}
+};
 
 }  // namespace
 

@@ -322,8 +322,8 @@ class rotated_adam {
                  : detail::iterate_eigenbasis(s.covariance.cast<double>(), s.basis);
     };
     Eigen::MatrixXd const m = m_.cast<double>();
-    if (left_.rotated) v_ = v_(iterate(left_, m), Eigen::all).eval();
-    if (right_.rotated) v_ = v_(Eigen::all, iterate(right_, m.transpose())).eval();
+    if (left_.rotated) v_ = v_(iterate(left_, m), Eigen::indexing::all).eval();
+    if (right_.rotated) v_ = v_(Eigen::indexing::all, iterate(right_, m.transpose())).eval();
     ++refreshes_;
   }
 

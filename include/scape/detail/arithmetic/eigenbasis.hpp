@@ -48,7 +48,7 @@ inline std::vector<Eigen::Index> iterate_eigenbasis(Eigen::MatrixXd const& s,
   std::ranges::stable_sort(
       order, [&](Eigen::Index a, Eigen::Index b) { return quotients(a) > quotients(b); });
 
-  Eigen::HouseholderQR<Eigen::MatrixXd> const qr(image(Eigen::all, order));
+  Eigen::HouseholderQR<Eigen::MatrixXd> const qr(image(Eigen::indexing::all, order));
   Eigen::MatrixXd vectors = qr.householderQ();
   for (Eigen::Index i = 0; i < vectors.cols(); ++i) {
     if (qr.matrixQR()(i, i) < 0) vectors.col(i) *= -1;

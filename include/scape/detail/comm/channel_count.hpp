@@ -17,6 +17,7 @@ namespace scape::detail {
 //! Returns the round trips that a tiny all-reduce between `machines` takes. NCCL reduces up a
 //! binary tree of machines, and broadcasts down again.
 [[nodiscard]] constexpr int all_reduce_round_trips(int machines) noexcept {
+  // NOLINTNEXTLINE(readability-redundant-casting): in GCC 12, bit_width has the argument's type
   return machines <= 2 ? 1 : static_cast<int>(std::bit_width(static_cast<unsigned>(machines - 1)));
 }
 

@@ -38,6 +38,16 @@ struct age_shard {
     if (!is_trained(trained, i)) return;
     age[i] = older(age[i], gradient == nullptr ? 1.0F : static_cast<float>(gradient[i]));
   }
+  //! The host's loops. GCC vectorizes them only if the pointers are tested outside.
+  void run_range(std::int64_t i, std::int64_t last) const noexcept {
+    if (trained != nullptr) {
+      for (; i < last; ++i) (*this)(i);
+    } else if (gradient == nullptr) {
+      for (; i < last; ++i) age[i] = older(age[i], 1.0F);
+    } else {
+      for (; i < last; ++i) age[i] = older(age[i], gradient[i]);
+    }
+  }
 };
 
 struct standalone_rebuild {

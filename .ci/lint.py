@@ -32,6 +32,7 @@ WORK = Path("build/lint")
 PYTHON_TOOLS = ("ruff==0.17.8", "mypy==2.5.0", "nanobind>=2.0")  # for the binding's headers
 CLANG_TIDY = os.environ.get("CLANG_TIDY", "clang-tidy-22")
 ALSO_FOR_NVCC = ("include/", "examples/pytorch/")
+FOR_C99_TRAINERS = ("examples/c_interface/", "tests/c/")
 NOT_PARSED = {
     "tests/compile_fail/*": "must not compile",
     "tests/fixtures/*": "compiles only against an earlier release",
@@ -114,8 +115,10 @@ class ClangTidy:
         macros = ["DOCTEST_CONFIG_SUPER_FAST_ASSERTS", "OMPI_SKIP_MPICXX", "MPICH_SKIP_MPICXX"]
         # examples/CMakeLists.txt defines these two.
         macros += ["EIGEN_STACK_ALLOCATION_LIMIT=1048576", 'SCAPE_EXAMPLES_CORPUS=""']
-        standard = "-std=c++20" if file.startswith(ALSO_FOR_NVCC) else "-std=c++23"
-        language = ["-xc", "-std=gnu23"] if file.endswith(".c") else ["-xc++", standard]
+        if file.endswith(".c"):
+            language = ["-xc", "-std=gnu99" if file.startswith(FOR_C99_TRAINERS) else "-std=gnu23"]
+        else:
+            language = ["-xc++", "-std=c++20" if file.startswith(ALSO_FOR_NVCC) else "-std=c++23"]
         if self.cuda:
             system += [f"{self.cuda}/include", f"{self.cuda}/include/cccl"]
         if file.startswith("examples/pytorch/cpp/"):

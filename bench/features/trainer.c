@@ -11,7 +11,7 @@ static struct trainer_job job;
 static scape_optimizer* optimizer;
 
 static char const* error_of(scape_status status) {
-  return status == SCAPE_OK ? NULL : scape_last_error();
+  return status == SCAPE_OK ? nullptr : scape_last_error();
 }
 
 static size_t rows_of(size_t tensor) { return tensor % 2 == 0 ? (size_t)job.width : 1; }
@@ -19,10 +19,10 @@ static size_t rows_of(size_t tensor) { return tensor % 2 == 0 ? (size_t)job.widt
 static char const* create(scape_optimizer** result, char const* address, int ranks) {
   size_t const count = 2 * (size_t)job.layers;
   scape_tensor* const tensors = malloc(count * sizeof(scape_tensor));
-  if (tensors == NULL) return "out of memory";
+  if (tensors == nullptr) return "out of memory";
   float* weights = job.weights;
   for (size_t i = 0; i < count; ++i) {
-    tensors[i] = (scape_tensor)SCAPE_TENSOR(NULL, weights, 1, rows_of(i), job.width);
+    tensors[i] = (scape_tensor)SCAPE_TENSOR(nullptr, weights, 1, rows_of(i), job.width);
     weights += rows_of(i) * (size_t)job.width;
   }
   scape_settings settings = SCAPE_SETTINGS_INITIALIZER;
@@ -57,14 +57,14 @@ char const* trainer_save(char const* folder) { return error_of(scape_save(optimi
 char const* trainer_load(char const* folder) {
   int64_t step = 0;
   if (scape_load(optimizer, folder, &step) != SCAPE_OK) return scape_last_error();
-  return step > 0 ? NULL : "the folder has no checkpoint";
+  return step > 0 ? nullptr : "the folder has no checkpoint";
 }
 
 char const* trainer_regroup(char const* address) {
-  scape_optimizer* next = NULL;
+  scape_optimizer* next = nullptr;
   int64_t step = 0;
-  char const* error = job.rank < job.ranks - 1 ? create(&next, address, job.ranks - 1) : NULL;
-  if (error == NULL) error = error_of(scape_regroup(next, optimizer, optimizer, &step));
+  char const* error = job.rank < job.ranks - 1 ? create(&next, address, job.ranks - 1) : nullptr;
+  if (error == nullptr) error = error_of(scape_regroup(next, optimizer, optimizer, &step));
   scape_destroy(optimizer);
   optimizer = next;
   return error;
@@ -72,6 +72,6 @@ char const* trainer_regroup(char const* address) {
 
 char const* trainer_close(void) {
   scape_destroy(optimizer);
-  optimizer = NULL;
-  return NULL;
+  optimizer = nullptr;
+  return nullptr;
 }

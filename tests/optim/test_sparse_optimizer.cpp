@@ -6,10 +6,10 @@
 
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <cmath>
 #include <cstddef>
 #include <cstdint>
-#include <limits>
 #include <span>
 #include <vector>
 
@@ -156,9 +156,10 @@ TEST_CASE("all ranks' weights are equal to the bit after every step") {
         optimizer_rig<thread_backend, adamw> r(comm, l, o);
         for (int t = 0; t < steps; ++t) {
           auto gradient = normal_gradient(3, comm.rank(), t, 700);
-          using limits = std::numeric_limits<float>;
           if (t == 5 && comm.rank() == 1) {
-            gradient[9] = ranks == 2 ? limits::infinity() : limits::quiet_NaN();
+            // With -ffast-math, GCC would replace a constant Inf or NaN by the largest float.
+            std::uint32_t const volatile bits = ranks == 2 ? 0x7f800000 : 0x7fc00000;
+            gradient[9] = std::bit_cast<float>(std::uint32_t{bits});
           }
           auto before = r.state();
           auto const report = r.step(gradient);

@@ -27,6 +27,8 @@
 //! function that is called unconditionally, as all code after that call would count as cold too.
 #define SCAPE_COLD __attribute__((cold, noinline))
 //! For a function with many callers, none in an inner loop: its copies would compile slowly.
+//! Also for one that uses a thread_local and may run while an exception is handled: GCC 16.2 with
+//! -fPIC can move that lookup into the landing pad, where it overwrites the exception's address.
 #define SCAPE_NOINLINE __attribute__((noinline))
 #elif defined(_MSC_VER)
 #define SCAPE_RESTRICT __restrict

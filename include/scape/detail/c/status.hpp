@@ -12,6 +12,7 @@
 #include <string>
 #include <string_view>
 
+#include <scape/config.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail::c {
@@ -19,13 +20,15 @@ namespace scape::detail::c {
 //! The buffer has a fixed size, so that it can also report a failed allocation.
 inline thread_local std::array<char, 2048> last_error;
 
+//! Stores the message and returns the status. It must not be inlined: see SCAPE_NOINLINE.
+SCAPE_NOINLINE inline scape_status failed(scape_status status, char const* message) noexcept {
+  std::snprintf(last_error.data(), last_error.size(), "%s", message);
+  return status;
+}
+
 //! Calls f(). If that throws, stores the message in last_error.
 template <class F>
 scape_status status_of(F const& f) noexcept {
-  auto const failed = [](scape_status status, char const* message) {
-    std::snprintf(last_error.data(), last_error.size(), "%s", message);
-    return status;
-  };
   try {
     f();
     return SCAPE_OK;

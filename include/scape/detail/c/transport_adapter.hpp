@@ -45,16 +45,20 @@ class transport_adapter {
 
   transport_adapter(Comm comm, Split split) : comm_(std::move(comm)), split_(std::move(split)) {}
 
+  //! Returns a copy of `text` that lasts until this thread's next call.
+  SCAPE_NOINLINE static char const* kept(char const* text) noexcept {
+    thread_local std::array<char, 1024> message;
+    std::snprintf(message.data(), message.size(), "%s", text);
+    return message.data();
+  }
   //! Calls f(adapter), and returns the message of its exception, or null.
   template <class F>
   static char const* guarded(void* context, F const& f) noexcept {
-    thread_local std::array<char, 1024> message;
     try {
       f(*static_cast<transport_adapter*>(context));
       return nullptr;
     } catch (std::exception const& e) {
-      std::snprintf(message.data(), message.size(), "%s", e.what());
-      return message.data();
+      return kept(e.what());
     }
   }
   [[nodiscard]] std::span<std::int64_t const> per_rank(std::int64_t const* counts) const noexcept {

@@ -83,7 +83,7 @@ class fault_flags {
  private:
   static constexpr std::size_t devices = 64;
 
-  static int& holds() noexcept {
+  SCAPE_NOINLINE static int& holds() noexcept {
     thread_local int count = 0;
     return count;
   }

@@ -11,6 +11,8 @@
 #include <memory>
 #include <vector>
 
+#include <scape/config.hpp>
+
 namespace scape::detail {
 
 //! A flag that is true while NCCL is using a communicator. Ownership is shared, because a group or
@@ -40,11 +42,11 @@ class open_nccl_groups {
   }
 
  private:
-  static int& depth() noexcept {
+  SCAPE_NOINLINE static int& depth() noexcept {
     thread_local int levels = 0;
     return levels;
   }
-  static std::vector<nccl_usage>& listed() noexcept {
+  SCAPE_NOINLINE static std::vector<nccl_usage>& listed() noexcept {
     thread_local std::vector<nccl_usage> communicators;
     return communicators;
   }

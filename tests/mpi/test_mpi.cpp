@@ -258,6 +258,24 @@ TEST_CASE("a rank that stalls while it winds up a failed communicator soon goes 
   CHECK(eventually([] { return watched == MPI_COMM_NULL; }, std::move(later)));
 }
 
+TEST_CASE("one pass starts to discard all pieces of a failed send") {
+  if (world_size() < 2) return;
+  host_buffer buffer(long_message);
+  std::ranges::fill(buffer.bytes(), std::byte{7});
+  auto const usual = std::exchange(detail::mpi_long_trip, 0us);
+  auto comm = std::make_unique<comm_t>();
+  detail::mpi_long_trip = usual;
+  watched = comm->native_handle();
+  abort_during_send(*comm, buffer.bytes());
+  comm.reset();
+  // On a busy machine, a second lies between two passes. Here only MPI itself runs between them.
+  for (int pass = 0; pass < 10; ++pass) {
+    detail::mpi_cleanup::flush();
+    for (int i = 0; i < 100; ++i) MPI_Barrier(MPI_COMM_WORLD);
+  }
+  CHECK(watched == MPI_COMM_NULL);
+}
+
 TEST_CASE("no peer makes MPI read a failed send from memory that the caller may have freed") {
   if (world_size() < 2) return;
   // On the heap, it might overlap freed memory that MPI holds since an earlier case.

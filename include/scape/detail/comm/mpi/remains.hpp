@@ -96,12 +96,16 @@ class mpi_remains {
   }
 
  private:
+  struct discard {
+    std::unique_ptr<std::byte[]> bytes;
+    MPI_Request receive = MPI_REQUEST_NULL;
+  };
   struct peer {
     int rank = 0;
     bool is_released = false;  // This rank has started its release to the peer.
     bool is_drained = false;   // This rank has started to receive the peer's release.
-    MPI_Request release = MPI_REQUEST_NULL, receive = MPI_REQUEST_NULL;
-    std::unique_ptr<std::byte[]> discarded;
+    MPI_Request release = MPI_REQUEST_NULL;
+    std::list<discard> discards;
   };
 
   // NOLINTBEGIN(clang-analyzer-optin.mpi.MPI-Checker): it does not know that MPI_Test ends requests
@@ -119,28 +123,33 @@ class mpi_remains {
   }
 
   //! Discards the peer's messages if its release has arrived, and returns whether none is left.
+  //! It receives them all at once, because a long send may have many pieces and passes are rare.
   bool drain(peer& from) noexcept {
     MPI_Status next;
     auto const has_arrived = [&](int tag) {
       int found = 0;
       return MPI_Iprobe(from.rank, tag, comm_, &found, &next) == MPI_SUCCESS && found != 0;
     };
-    while (mpi_has_ended(from.receive)) {
-      from.discarded.reset();
-      if (from.is_drained) return true;
-      if (!has_arrived(mpi_wire::release_tag) || !has_arrived(MPI_ANY_TAG)) break;
+    while (!from.is_drained && has_arrived(mpi_wire::release_tag) && has_arrived(MPI_ANY_TAG)) {
       // The caller may still receive messages of its own on native_handle().
       if (next.MPI_TAG < mpi_wire::notice_tag && !is_closed_) break;
       int bytes = 0;
       MPI_Get_count(&next, MPI_BYTE, &bytes);
       if (bytes < 0) break;
-      from.discarded.reset(new (std::nothrow) std::byte[static_cast<std::size_t>(bytes)]);
-      if (!from.discarded || MPI_Irecv(from.discarded.get(), bytes, MPI_BYTE, from.rank,
-                                       next.MPI_TAG, comm_, &from.receive) != MPI_SUCCESS)
+      try {
+        from.discards.push_back(
+            {std::make_unique_for_overwrite<std::byte[]>(static_cast<std::size_t>(bytes))});
+      } catch (std::bad_alloc const&) {
+        break;
+      }
+      auto& into = from.discards.back();
+      if (MPI_Irecv(into.bytes.get(), bytes, MPI_BYTE, from.rank, next.MPI_TAG, comm_,
+                    &into.receive) != MPI_SUCCESS)
         break;
       from.is_drained = next.MPI_TAG == mpi_wire::release_tag;
     }
-    return false;
+    from.discards.remove_if([](discard& each) { return mpi_has_ended(each.receive); });
+    return from.is_drained && from.discards.empty();
   }
 
   // NOLINTEND(clang-analyzer-optin.mpi.MPI-Checker)

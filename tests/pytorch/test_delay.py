@@ -257,8 +257,10 @@ def replaced():
         replica = weakref.ref(optimizer._replica)
         del optimizer
         gc.collect()
-        for thread in {*threading.enumerate()} - threads:
-            thread.join(30)
+        # One of these threads may be starting another, which cannot be joined yet.
+        end = time.monotonic() + 30
+        while {*threading.enumerate()} - threads and time.monotonic() < end:
+            time.sleep(0.01)
         assert replica() is None
     train(model, ours(model, DELAYED), 4)
     assert equal_on_all_ranks(model)

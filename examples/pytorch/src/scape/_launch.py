@@ -65,10 +65,13 @@ def _as_first(master: tuple[str, int], nodes: int) -> Meeting:
     server = guarded_store.StoreServer(listener, secret, is_shared=True)
     wait = _Wait("the other nodes at {}:{}".format(*master))
     cause = "none has come"
-    while not server.reached_at:
+    while True:
+        is_reached = bool(server.reached_at)  # A stranger that came before it is still named.
         if stranger := server.door.stranger:
             cause = f"{stranger} was refused, since its {trust.SECRET} or {trust.JOB} differs"
             wait.say(cause)
+        if is_reached:
+            break
         wait.note(cause)
         time.sleep(POLL_SECONDS)
     yield server.store.port, min(server.reached_at.copy())

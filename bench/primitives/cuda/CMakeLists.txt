@@ -29,14 +29,14 @@ if(TARGET scape::nccl)
   target_link_libraries(nccl_late_rank PRIVATE scape_development scape::nccl)
 endif()
 
+# One rank's step, for bench/gpu/step.py.
+add_library(cuda_mirror_step SHARED mirror_step.cu)
+target_link_libraries(cuda_mirror_step PRIVATE scape_development scape::cuda)
+
 # What `bootstrap.sh gpu-bench` builds and runs.
 add_custom_target(cuda_benchmarks)
-add_dependencies(cuda_benchmarks ${programs})
+add_dependencies(cuda_benchmarks ${programs} cuda_mirror_step)
 file(GENERATE OUTPUT programs.txt CONTENT "$<JOIN:${programs},\n>\n")
-
-# One rank's steps for a profiler or step_counters.sh; built on request.
-add_executable(cuda_step_counters EXCLUDE_FROM_ALL step_counters.cu)
-target_link_libraries(cuda_step_counters PRIVATE scape_development scape::cuda)
 
 # Registers and spills of all kernels on real architectures, as a table; needs no device.
 add_custom_target(kernel_report

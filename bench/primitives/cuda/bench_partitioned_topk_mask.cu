@@ -1,14 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
 
 //! @file
-//! Exact top-k of a vector on a device, against cub::DeviceRadixSort. The bytes are the inputs of
-//! the statistic and the mask, once. Rows without `hint` start from a sample.
+//! Exact top-k of a vector on a device, against cub::DeviceRadixSort and, from CCCL 3.2 on,
+//! cub::DeviceTopK. The bytes are the inputs of the statistic and the mask, once. Rows without
+//! `hint` start from a sample.
 
 #include <cstdint>
 #include <cub/device/device_radix_sort.cuh>
 #include <span>
 #include <string>
 #include <utility>
+#if __has_include(<cub/device/device_topk.cuh>)
+#include <thrust/iterator/counting_iterator.h>
+#include <cub/device/device_topk.cuh>
+#endif
 
 #include <benchmark/benchmark.h>
 
@@ -141,6 +146,42 @@ void run_radix_sort(benchmark::State& state, double density) {
   });
 }
 
+#if __has_include(<cub/device/device_topk.cuh>)
+struct absolute {
+  uniform values;
+  __device__ float operator()(std::int64_t i) const { return fabsf(values(i)); }
+};
+
+//! CUB gets the magnitudes for free, may break ties at will, and need not make a mask.
+void run_device_topk(benchmark::State& state, double density) {
+  namespace ex = cuda::execution;
+  auto const n = elements();
+  auto const k = scape::layout::k_of(density, n);
+  auto const ctx = bench_device::get().context();
+  device_array<float> const x(n), largest(k);
+  fill(ctx, x, absolute{{3}});
+  device_array<std::int32_t> const indices(k);
+  cuda::std::execution::env const environment{
+      cuda::stream_ref(ctx.stream),
+      ex::require(ex::determinism::not_guaranteed, ex::output_ordering::unsorted)};
+  auto const select = [&](std::byte* temporary, std::size_t bytes) {
+    check(cub::DeviceTopK::MaxPairs(temporary, bytes, x.data(), largest.data(),
+                                    thrust::counting_iterator<std::int32_t>(0), indices.data(),
+                                    static_cast<std::int32_t>(n), static_cast<std::int32_t>(k),
+                                    environment),
+          "cub::DeviceTopK");
+    return bytes;
+  };
+  scape::device_buffer const temporary(select(nullptr, 0));
+  compare(state, static_cast<double>(n) * (4 + 1.0 / 8),
+          [&] { select(temporary.bytes().data(), temporary.bytes().size()); });
+}
+#else
+void run_device_topk(benchmark::State& state, double) {
+  state.SkipWithError("skipped: cub::DeviceTopK needs CCCL 3.2");
+}
+#endif
+
 template <class Body>
 void add(std::string const& name, Body const& body) {
   benchmark::RegisterBenchmark(name.c_str(), body)->UseManualTime();
@@ -167,6 +208,8 @@ bool const registered = [] {
           [density, hinted](auto& state) { run_adams(state, density, hinted); });
     }
     add("radix_sort/uniform" + suffix, [density](auto& state) { run_radix_sort(state, density); });
+    add("device_topk/uniform" + suffix,
+        [density](auto& state) { run_device_topk(state, density); });
   }
   return true;
 }();

@@ -150,4 +150,9 @@ inline double density_of(benchmark::State const& state) {
   return static_cast<double>(state.range(0)) / 100;
 }
 
+//! For Benchmark::Apply(): the densities that density_of() reads.
+inline constexpr auto at_densities = [](auto* b) {
+  b->ArgName("percent")->Arg(1)->Arg(10)->UseManualTime();
+};
+
 }  // namespace scape::bench

@@ -52,10 +52,11 @@ class mirror_communicator {
   [[nodiscard]] int rank() const noexcept { return rank_; }
   [[nodiscard]] int size() const noexcept { return size_; }
 
-  //! In place, with equal counts.
+  //! In place. It repeats this rank's block, so blocks of other lengths, as those of damping's
+  //! bases, get arbitrary bytes.
   handle_type all_gather(Context const& ctx, std::span<std::byte const> send,
                          std::span<std::byte> recv, std::span<std::int64_t const>) {
-    detail::expect_equal(who, "the number of bytes", std::ssize(recv), size_ * std::ssize(send));
+    if (send.empty()) return {this, ctx};
     if (rank_ > 0) runtime::enqueue_copy(who, ctx, recv.data(), send.data(), send.size());
     for (auto done = send.size(); done < recv.size(); done *= 2) {
       runtime::enqueue_copy(who, ctx, recv.data() + done, recv.data(),

@@ -2,7 +2,7 @@
 """Times the README's call in a compiled Llama, beside fused AdamW with clip_grad_norm_.
 
 It reports what each adds to the model's step, the host's time in the call, and the peak memory,
-all after scape's warm-up. The results go to call.jsonl.
+all in scape's steady state. The results go to call.jsonl.
 """
 
 from __future__ import annotations

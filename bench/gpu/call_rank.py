@@ -21,24 +21,26 @@ from .call import COLUMNS, RESULTS
 from .llama import Kernels, make_llama, zipf_batches
 from .llama_sizes import SIZES
 from .optimizers import ClippedAdamW, sparse_adamw
-from .pretrain_runs import RECIPE, TINY_RAMP_STEPS
+from .pretrain_runs import TINY_RAMP_STEPS
 
 ALONE, ADAMW, SCAPE = "none", "fused AdamW", "scape"
-LR = 1e-4
+LR = 2e-5
+STEPS_PER_GRADIENT = 8  # while scape settles, which saves most of the model's passes
 BATCHES = 32
 PROFILE_LINES = 30
 
 
 class Counts(NamedTuple):
-    """scape's measured steps lie between its audits at steps 64 and 128, which wait for the GPU."""
-
-    first_steps: int  # after any sparsity warm-up; they are not timed
+    # After step 256, damping refreshes its bases at its final interval. The next audit, which waits
+    # for the GPU, is at step 384.
+    settling_steps: int
+    first_steps: int  # They fill the GPU's queue, and are not timed.
     rounds: int
-    round_steps: int  # A round's mean includes the steps that refresh the damping's bases.
+    round_steps: int  # A round's mean includes the steps that refresh bases.
     idle_calls: int
 
 
-COUNTS, TINY_COUNTS = Counts(3, 3, 8, 9), Counts(1, 1, 2, 1)
+COUNTS, TINY_COUNTS = Counts(256, 3, 3, 8, 9), Counts(4, 1, 1, 2, 1)
 
 
 class Loop:
@@ -47,17 +49,22 @@ class Loop:
         self.model = make_llama(size, kernels, 0, dtype)
         self.batches = cycle(zipf_batches(size, BATCHES, args.rows, dist.get_rank()))
         self.optimizer: Any = None
-        self.ramp_steps = 0
         if method == ADAMW:
             self.optimizer = ClippedAdamW(self.model, LR)
         elif method == SCAPE:
-            self.ramp_steps = TINY_RAMP_STEPS if args.tiny else RECIPE["ramp_steps"]
-            changes = {"ramp_steps": self.ramp_steps} if args.tiny else {}
+            changes = {"ramp_steps": TINY_RAMP_STEPS} if args.tiny else {}
             self.optimizer = sparse_adamw(self.model, LR, **changes)
 
     def update(self) -> None:
         if self.optimizer is not None:
             self.optimizer.step()
+
+    def settle(self, steps: int) -> None:
+        for first in range(0, steps, STEPS_PER_GRADIENT):
+            self.model(next(self.batches)).backward()
+            for _ in range(min(STEPS_PER_GRADIENT, steps - first)):
+                self.optimizer.step()
+            self.optimizer.zero_grad()
 
     def step(self, is_idle: bool = False, update: Callable[[], None] | None = None) -> float:
         """Returns the host's milliseconds in the call. With `is_idle`, the call begins once the GPU
@@ -84,8 +91,7 @@ def take_peak_gib() -> float:
 
 
 def measure(loop: Loop, counts: Counts) -> dict[str, float]:
-    torch.cuda.reset_peak_memory_stats()
-    for _ in range(loop.ramp_steps + counts.first_steps):
+    for _ in range(counts.first_steps):
         loop.step()
     early_peak = take_peak_gib()
     # Events divide the rounds, so the GPU's queue never drains between them.
@@ -135,16 +141,17 @@ def work(args: Namespace) -> None:
         step_ms = {}
         for method in ALONE, ADAMW, SCAPE:
             gc.collect()
-            left_over = torch.cuda.memory_allocated()
+            torch.cuda.reset_peak_memory_stats()
             loop = Loop(args, kernels, dtype, method)
+            if method == SCAPE:
+                loop.settle(counts.settling_steps)
             result = measure(loop, counts)
             step_ms[method] = result["step_ms"]
             result["added_ms"] = step_ms[method] - step_ms[ALONE]
-            result["left_over_gib"] = left_over / 2**30
             if dist.get_rank() == 0:
                 record = {**setting, "dtype": dtype, "method": method, **result}
                 if method == SCAPE:
-                    record["memory"] = loop.optimizer.memory()
+                    record.update(memory=loop.optimizer.memory(), report=loop.optimizer.report())
                 records.append(args.out / RESULTS, record)
                 values = " ".join(f"{key}={result[key]:.2f}" for key in COLUMNS)
                 print(f"{dtype}, {method}: {values}", flush=True)

@@ -79,7 +79,7 @@ class Kernels:
         self.block, self.head = (torch.compile(each, dynamic=False) for each in (_block, _head))
         try:
             model(zipf_batches(size, 1, rows, seed=0)[0]).backward()
-        except torch._dynamo.exc.TorchDynamoException as error:
+        except Exception as error:  # Dynamo, Inductor and Triton each have their own kinds.
             print(f"torch.compile failed, so the model runs eagerly: {error}", file=sys.stderr)
             self.block, self.head = _block, _head
         torch.cuda.synchronize()

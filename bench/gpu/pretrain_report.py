@@ -20,8 +20,8 @@ Curves = dict[Run, Curve]
 def sections_of(curves: Curves) -> list[Curves]:
     """Groups the runs that have had the same batches, and leaves out those without a point."""
     sections: dict[object, Curves] = defaultdict(dict)
-    for run, curve in sorted(curves.items(), key=lambda item: (item[0].method != DENSE, item[0])):
-        if curve.points:
+    for run in sorted(curves, key=lambda run: (run.method != DENSE, run.method != SCAPE, run)):
+        if (curve := curves[run]).points:
             sections[run.case, run.steps, run.seed, curve.start["text"]][run] = curve
     return list(sections.values())
 

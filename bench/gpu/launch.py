@@ -15,8 +15,6 @@ import threading
 from collections.abc import Callable
 from multiprocessing.connection import wait
 
-MOST_THREADS = 4  # per rank; the host only launches kernels and copies messages
-
 
 def _end_with_parent() -> None:
     if parent := multiprocessing.parent_process():
@@ -26,8 +24,7 @@ def _end_with_parent() -> None:
 
 def _run_rank(module: str, job: object, rank: int, ranks: int, store: str) -> None:
     threading.Thread(target=_end_with_parent, daemon=True).start()
-    threads = max(1, min(MOST_THREADS, len(os.sched_getaffinity(0)) // ranks))
-    os.environ.setdefault("OMP_NUM_THREADS", str(threads))
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # The host only launches and copies.
     os.environ.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "32")  # see docs/transports.md
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     import torch

@@ -22,11 +22,20 @@ from .workload import Peer, Workload
 IMPORTS = ("torch", "torch._dynamo", "scape")  # torch's optimizers import _dynamo
 
 
+def take_gpu(rank: int, ranks: int) -> torch.device:
+    """NCCL lets ranks share a GPU if it takes them for different machines, and uses sockets."""
+    gpus = torch.cuda.device_count()
+    if gpus < ranks:
+        os.environ.update(NCCL_HOSTID=f"rank{rank}", NCCL_SOCKET_IFNAME="lo")
+    return torch.device("cuda", rank % gpus)
+
+
 def run_rank(workload: Workload, peer: Peer, folder: Path, rank: int) -> None:
     """Takes a GPU or a core, connects to the other ranks, and measures."""
     gpu = workload.args.device == "cuda"
+    device = take_gpu(rank, workload.args.ranks) if gpu else torch.device("cpu")
     if gpu:
-        torch.cuda.set_device(rank)
+        torch.cuda.set_device(device)
     elif workload.pins_ranks:
         cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, [cores[rank % len(cores)]])
@@ -39,7 +48,6 @@ def run_rank(workload: Workload, peer: Peer, folder: Path, rank: int) -> None:
     )
     torch.set_num_threads(1)
     torch.manual_seed(rank)
-    device = torch.device("cuda", rank) if gpu else torch.device("cpu")
     if not workload.has_curve:  # then only the time counts
         warnings.filterwarnings("ignore", "scape: the delay begins")
     result = timing.measure(workload, peer, device)
@@ -76,8 +84,8 @@ def choose_device(args: argparse.Namespace) -> str:
         return "cuda" if loopback and torch.cuda.device_count() >= args.ranks else "cpu"
     if args.device == "cuda" and not loopback:
         raise ValueError("--links is for CPUs; NCCL chooses its own transport")
-    if args.device == "cuda" and (gpus := torch.cuda.device_count()) < args.ranks:
-        raise ValueError(f"{args.ranks} ranks need as many GPUs; torch sees {gpus}")
+    if args.device == "cuda" and torch.cuda.device_count() == 0:
+        raise ValueError("--device cuda needs a GPU; torch sees none")
     return str(args.device)
 
 
@@ -116,6 +124,8 @@ def main(parser: argparse.ArgumentParser, kind: type[Workload]) -> None:
             by_link = {}
             for link in args.links:
                 where = "NCCL" if args.device == "cuda" else link
+                if args.device == "cuda" and torch.cuda.device_count() < args.ranks:
+                    where += " over sockets on shared GPUs"
                 print(f"\n== {where}, {args.ranks} ranks, {title}", flush=True)
                 results = by_link[link] = compare(workload, link)
                 print_table(results, workload.baselines())

@@ -34,3 +34,4 @@ if(SCAPE_GLOO)
 endif()
 
 add_subdirectory(examples)
+add_subdirectory(one_device)

@@ -223,8 +223,14 @@ bool can_run() {
   return !nccl_is_stand_in() && has_devices(ranks);
 }
 
+//! NCCL accepts ranks on one device only if it takes them for different machines.
+bool has_shared_memory() {
+  if (shares_device()) skip_reasons::get().add("NCCL's shared memory needs a device per rank");
+  return !shares_device();
+}
+
 TEST_CASE("failure: what an aborted ring passes on reaches no weight") {
-  if (!can_run()) return;
+  if (!can_run() || !has_shared_memory()) return;
   // The changes of the weights, which the victim's successor passes on without having got them.
   std::printf("%d ranks found a bad seal\n",
               run({.dies_at = 3, .aborts_first = victim + 1}).bad_seals);
@@ -235,6 +241,7 @@ TEST_CASE(
   if (!can_run()) return;
   sweep points;
   for (auto plan : {scenario{4, 1}, scenario{1, 1}, scenario{2, 1}, scenario{2, 2}}) {
+    if (plan.per_machine > 1 && !has_shared_memory()) continue;
     for (int const late : {0, 1}) {
       plan.delay = late;
       plan.dies_at = -1;

@@ -2,7 +2,8 @@
 """Runs tests on real processes, forked so that they need not import torch again.
 
 A test that uses the fixture `ranks` or `device_type` has a case `cpu`, over gloo, and a case
-`cuda`, over NCCL with one GPU per rank. The marks `gloo_only` and `gpu_only` leave one out.
+`cuda`, over NCCL with one GPU per rank, or with all ranks on the only GPU. The marks `gloo_only`
+and `gpu_only` leave one out.
 Each suite's conftest.py imports the fixtures and hooks from here.
 """
 
@@ -68,7 +69,11 @@ class Ranks:
         grace: float = GRACE_SECONDS,
     ) -> list[Any]:
         nccl = self.device_type == "cuda"
-        if nccl:
+        if self._shares_over_nccl():
+            hosts = {self.environment(rank).get("NCCL_HOSTID", rank) for rank in range(count)}
+            if len(hosts) < count:
+                pytest.skip("NCCL's shared memory needs a GPU per rank")
+        elif nccl:
             need_gpus(1 if self.share_a_gpu else count)
         context = multiprocessing.get_context("fork")
         store = tempfile.mktemp(dir=self.folder)  # made and removed by torch
@@ -92,6 +97,9 @@ class Ranks:
                 process.join()
         assert may_fail or not failed, answers
         return answers
+
+    def _shares_over_nccl(self) -> bool:
+        return self.device_type == "cuda" and not self.share_a_gpu and machine.shares_its_gpu()
 
     @staticmethod
     def _answers(processes: dict[Any, Any], grace: float | None) -> list[Any]:
@@ -125,7 +133,12 @@ class Ranks:
 
         try:
             os.environ.update(self.environment(rank))
-            machine.use(self.device_type, 0 if self.share_a_gpu else rank)
+            if shares := self._shares_over_nccl():
+                # NCCL accepts ranks on one GPU if it takes them for different machines. putenv
+                # leaves os.environ alone, so scape sees the machines that the test expects.
+                os.putenv("NCCL_HOSTID", f"rank{rank}")
+                os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
+            machine.use(self.device_type, 0 if shares or self.share_a_gpu else rank)
             backend = "gloo" if self.share_a_gpu else machine.BACKENDS[self.device_type]
             dist.init_process_group(backend, f"file://{store}", TIMEOUT, count, rank)
             answer = function(*args)

@@ -58,6 +58,11 @@ def gpu_count() -> int:
     return max(0, os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 
 
+def shares_its_gpu() -> bool:
+    """Whether NCCL's ranks share the only GPU. The emulator's stand-in for NCCL refuses that."""
+    return gpu_count() == 1 and (not _EMULATED or "GPULESS_NCCL" in os.environ)
+
+
 def environment(device_type: str) -> dict[str, str]:
     """The variables of a rank: on CPUs it sees no GPU, and on GPUs it computes reproducibly."""
     if device_type == "cpu":

@@ -10,6 +10,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import need_gpus
 from reference import batch, flat, loss, mlp, ours, train
 from scape._comm import standalone
 from torch import nn
@@ -41,6 +42,7 @@ def devices_of_threads(folder):
 
 
 def test_threads_use_the_ranks_device(ranks, tmp_path):
+    need_gpus(2)
     for rank, seen in enumerate(ranks(2, devices_of_threads, tmp_path)):
         assert {"scape", "scape-courier_0"} <= {name for name, _ in seen}
         assert {device for _, device in seen} == {rank}, seen

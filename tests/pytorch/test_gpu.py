@@ -9,6 +9,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import need_gpus
 from reference import SPARSE, mlp, no_warning, one_warning, ours, train
 from scape._engine import upload
 from torch import nn
@@ -97,6 +98,7 @@ def with_another_current_device():
 
 
 def test_another_device_may_be_current_during_a_step(ranks):
+    need_gpus(2)
     ranks(2, with_another_current_device)
 
 

@@ -22,6 +22,7 @@
 #include <scape/scape.cuh>
 
 #include "captured_graph.cuh"
+#include "devices.hpp"
 #endif
 
 namespace scape::testing {
@@ -58,7 +59,9 @@ struct collective_rig {
   template <class F>
   void run([[maybe_unused]] bool as_graph, F const& f) {
 #if defined(__CUDACC__)
-    if (as_graph && !detail::stages_through_host<typename Backend::communicator>) {
+    if (as_graph && shares_device()) {
+      skip_reasons::get().add("graphs need a device per rank");
+    } else if (as_graph && !detail::stages_through_host<typename Backend::communicator>) {
       captured_graph const graph(place.stream.get(), f);
       graph.launch();
       return synchronize();

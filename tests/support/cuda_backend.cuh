@@ -6,8 +6,10 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <cstdlib>
 #include <new>
 #include <span>
+#include <string_view>
 #include <vector>
 
 #include <scape/context/cuda.hpp>
@@ -16,6 +18,13 @@
 #include "backend.hpp"
 
 namespace scape::testing {
+
+//! Whether SCAPE_TEST_MEMORY=pinned replaces managed memory, whose page faults are slow when many
+//! processes share a device, and which some virtual machines support badly.
+inline bool uses_pinned_memory() {
+  static char const* const kind = std::getenv("SCAPE_TEST_MEMORY");
+  return kind != nullptr && std::string_view(kind) == "pinned";
+}
 
 template <class T>
 struct managed_allocator {
@@ -26,11 +35,15 @@ struct managed_allocator {
 
   T* allocate(std::size_t n) {
     void* data = nullptr;
-    auto const bytes = sendable_bytes(n * sizeof(T));
-    if (cudaMallocManaged(&data, n == 0 ? 1 : bytes) != cudaSuccess) throw std::bad_alloc();
+    auto const bytes = n == 0 ? 1 : sendable_bytes(n * sizeof(T));
+    auto const status =
+        uses_pinned_memory() ? cudaMallocHost(&data, bytes) : cudaMallocManaged(&data, bytes);
+    if (status != cudaSuccess) throw std::bad_alloc();
     return static_cast<T*>(data);
   }
-  void deallocate(T* data, std::size_t) noexcept { cudaFree(data); }
+  void deallocate(T* data, std::size_t) noexcept {
+    uses_pinned_memory() ? cudaFreeHost(data) : cudaFree(data);
+  }
   friend bool operator==(managed_allocator, managed_allocator) { return true; }
 };
 

@@ -27,6 +27,9 @@ inline bool emulated() {
   return devices() > 0 && dlopen("libcuda.so.1", RTLD_LAZY | RTLD_NOLOAD) == nullptr;
 }
 
+//! Whether shared_device.cpp presents one device as several.
+inline bool shares_device() { return dlsym(RTLD_DEFAULT, "scape_shares_device") != nullptr; }
+
 //! Whether NCCL is the emulator's stand-in, which checks that ranks agree, and not NVIDIA's.
 inline bool nccl_is_stand_in() { return std::getenv("GPULESS_NCCL") == nullptr && emulated(); }
 

@@ -315,3 +315,30 @@ cuda_benchmarks() {
   find_devices || return 0
   smoke_benchmarks "$(grep -vx cuda_bench_collectives build/gpu/bench/cuda/programs.txt)"
 }
+
+# The bundle's runner, on mock programs.
+gpu_runner() { "${env:?}/bin/python" -m pytest tests/gpu_runner; }
+
+# rehearse_bundle <archive>: from an empty folder, with no compiler on the PATH, on one device.
+rehearse_bundle() (
+  local options=(--tiny --emulator "$PWD/build/emulator/bin/gpuless") folder=$PWD/build/gpu-rehearsal
+  rm -rf "$folder"
+  mkdir -p "$folder/path"
+  ln -s "$(command -v dirname)" "$folder/path" # for the launchers
+  tar -C "$folder" -xf "$1"
+  cd "$folder" || exit
+  export SCAPE_PYTHON=${env:?}/bin/python
+  env "PATH=$folder/path" ./gpu-test kernels steps resume sanitizer pytorch "${options[@]}" \
+    -k "^cuda_|have the host's bits|a node's mean|test_blocks.py" ||
+    { cat scape-gpu/gpu-test.txt && return 1; }
+  env "PATH=$folder/path" ./gpu-bench step topk call pretrain "${options[@]}"
+)
+
+# A part of the bundle, with the package of the stage `wheel`.
+gpu_bundle() {
+  needs_torch_devices && needs_emulator || return 0
+  SCAPE_WHEEL=$(echo build/pytorch_wheel/*.whl) SCAPE_OUT=build/gpu-reports CUDAARCHS=90 \
+    SCAPE_GPU_TARGETS='cuda_packed_bitmask nccl_sparse cuda_mirror_step pytorch' \
+    sh cmake/bootstrap.sh gpu-bundle
+  rehearse_bundle build/gpu-reports/scape-gpu.tar.xz
+}

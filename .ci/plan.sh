@@ -89,6 +89,8 @@ cuda_examples        21/24 1530  tests/nccl/examples/!(paci*|two_sites*).sh
 cuda_c_interface     5/24   320  tests/c/
 cuda_recovery        13/24  490  tests/nccl/examples/paci
 cuda_benchmarks      1/24   310
+gpu_runner           0/6      5  tests/gpu_runner/
+gpu_bundle           6/24   850
 cuda_headers         2/8     70
 cuda_headers_extras  20/24  540
 cuda_oldest          6/24   430  tests/cuda_versions/
@@ -182,7 +184,7 @@ discount_gpu_stages() {
   for stage in "${stages[@]}"; do
     case $stage in
       cuda_headers* | cuda_oldest | cuda_newest) ;;
-      cuda_* | *_gpu* | *_nvidia) cost_of[$stage]=0 ;;
+      cuda_* | gpu_bundle | *_gpu* | *_nvidia) cost_of[$stage]=0 ;;
     esac
   done
 }

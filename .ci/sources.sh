@@ -64,6 +64,8 @@ convergence         bench/@(convergence|ladder|rotation)/
 convergence_extras  bench/time_to_loss/ bench/convergence/train_gpt
 step_timer          bench/@(__init__|exchange/|features/|hooks/|step/*.py)
 frameworks_extras   bench/paci/ bench/studies/README.md
+# The stage gpu_bundle runs the benchmarks too, but takes too long for every change.
+gpu_runner          bench/gpu/
 # No test runs these benchmarks, so they are only linted.
 lint_changed        bench/@(check|finetune|schedules|waits).py bench/checkpoint/*.py
 END

@@ -8,6 +8,7 @@
 #   sh cmake/bootstrap.sh test-all     the same with the long ones, and with torch those of the package
 #   sh cmake/bootstrap.sh gpu-test     run the CUDA, NCCL and PyTorch tests, write scape-gpu/gpu-test.txt
 #   sh cmake/bootstrap.sh gpu-bench    run their benchmarks, write scape-gpu/gpu-bench.txt
+#   sh cmake/bootstrap.sh gpu-bundle   build both for a node without compilers, write scape-gpu/scape-gpu.tar.xz
 #   sh cmake/bootstrap.sh docs    build the documentation site, always in build/docs/site
 #   sh cmake/bootstrap.sh dist    build and check the PyTorch package's sdist and manylinux wheel, in dist
 #   sh cmake/bootstrap.sh install <package>...    only install Debian packages
@@ -187,8 +188,9 @@ case $#:${1:-} in
   1:test) run_tests OFF ;;
   1:test-all) run_tests ON ;;
   1:gpu-test | 1:gpu-bench) . "$source/cmake/gpu.sh" && gpu_command "$1" ;;
+  1:gpu-bundle) . "$source/cmake/gpu.sh" && . "$source/cmake/gpu_bundle.sh" && gpu_bundle ;;
   1:docs) docs ;;
   1:dist) dist ;;
   *:install) shift && install_packages "$@" ;;
-  *) fail 'usage: sh cmake/bootstrap.sh demo|test|test-all|gpu-test|gpu-bench|docs|dist' ;;
+  *) fail 'usage: sh cmake/bootstrap.sh demo|test|test-all|gpu-test|gpu-bench|gpu-bundle|docs|dist' ;;
 esac

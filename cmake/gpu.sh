@@ -62,14 +62,22 @@ find_nccl() {
   ln -sf libnccl.so.2 "$NCCL_ROOT/lib/libnccl.so"
   nccl=$(installed_nccl)
   # An older NCCL on the library path must not win; an emulator's must.
-  $emulated || export LD_LIBRARY_PATH="$NCCL_ROOT/lib${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
+  ${emulated:-false} || export LD_LIBRARY_PATH="$NCCL_ROOT/lib${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
 }
+
+# Sets $toolkit, the folder of $nvcc's installation.
+find_toolkit() {
+  toolkit=$("$nvcc" ${CUDAHOSTCXX:+-ccbin "$CUDAHOSTCXX"} --dryrun -c none.cu 2>&1 |
+    sed -n 's/^#\$ _HERE_=\(.*\)\/bin$/\1/p')
+}
+
+source_version() { git -C "$source" describe --always --dirty 2>/dev/null || echo unknown; }
 
 # Sets $toolkit, $architectures and $emulated. Asks the CUDA runtime, not nvidia-smi, so that
 # CUDA_VISIBLE_DEVICES, a driver that is too old, and an emulator all count.
 list_devices() {
   set -- "$nvcc" ${CUDAHOSTCXX:+-ccbin "$CUDAHOSTCXX"}
-  toolkit=$("$@" --dryrun -c none.cu 2>&1 | sed -n 's/^#\$ _HERE_=\(.*\)\/bin$/\1/p')
+  find_toolkit
   "$@" -std=c++20 -cudart shared --no-device-link "-I$source/tests" \
     -Xlinker "--enable-new-dtags,-rpath,$toolkit/lib64:$toolkit/lib" "$source/cmake/list_devices.cpp" -ldl \
     -o "$gpu_build/list_devices" ||
@@ -92,8 +100,7 @@ list_devices() {
 }
 
 find_gpu_tools() {
-  say "$(date -u '+%Y-%m-%d %H:%M UTC'), $(uname -sm)," \
-    "commit $(git -C "$source" describe --always --dirty 2>/dev/null || echo unknown)"
+  say "$(date -u '+%Y-%m-%d %H:%M UTC'), $(uname -sm), commit $(source_version)"
   # shellcheck disable=SC2086 # lists of packages
   install_packages $build_tools $example_libraries doctest-dev libbenchmark-dev
   find_nvcc
@@ -127,6 +134,19 @@ summarize_cases() {
   done
 }
 
+# in_parts <python> test|bench <part>...: runs parts as the bundle does, with the programs built here.
+in_parts() (
+  interpreter=$1
+  shift
+  set -- "$@" --programs "$gpu_build" --out "${report%/*}/parts"
+  if $emulated; then
+    find_torch_emulator || :
+    set -- "$@" --tiny --emulator "$gpuless"
+    unset LD_PRELOAD
+  fi
+  cd "$source" && "$interpreter" -m bench.gpu "$@"
+)
+
 programs_test() {
   # shellcheck disable=SC2086 # a list of targets
   build "$gpu_build" --target ${programs:-cuda_tests}
@@ -152,6 +172,10 @@ programs_test() {
     --tests-regex "^($(echo "${programs:-.}" | tr -s ' ' '|'))" \
     ${SCAPE_CTEST_OPTIONS:-} || status=$?
   if grep -qs '^\[case ' "$log"; then summarize_cases "$log"; fi
+  if [ -z "$programs" ] && [ "$(printf '%s\n' "$devices" | grep -c ', sm_')" -eq 1 ]; then
+    say 'running the tests of several ranks again, on the shared device'
+    in_parts python3 test steps processes || status=$?
+  fi
   [ "$status" -eq 0 ] || fail 'tests failed'
 }
 
@@ -272,11 +296,14 @@ pytorch_test() {
 
 pytorch_bench() {
   prepare_pytorch
+  status=0
+  in_parts "$python" bench step topk call || status=$?
   say 'running bench.step'
   size=$(((${SCAPE_BENCH_ELEMENTS:-268435456} + 1048575) / 1048576))
   # shellcheck disable=SC2086 # a list of options
   PYTHONPATH=$source${PYTHONPATH:+:$PYTHONPATH} "$python" -m bench.step --device cuda --size "$size" \
     --ranks "${SCAPE_BENCH_RANKS:-$gpus}" ${SCAPE_STEP_OPTIONS:-} || fail 'bench.step failed'
+  [ "$status" -eq 0 ] || fail 'bench.gpu failed'
 }
 
 # attempt <command>...: in a subshell, so that a failure does not keep the next part from running,

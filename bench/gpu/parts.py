@@ -56,7 +56,7 @@ def primitives(job: Job) -> None:
 def ranks(job: Job) -> None:
     count = max(2, len(job.node.devices))
     words = f"-m bench.step --device cuda --ranks {count} --rounds 1 --size"
-    words += " 1 --steps 1 --warmup 0 --peers scape" if job.tiny else " 64"
+    words += " 1 --steps 1 --warmup 1 --peers scape" if job.tiny else " 64"
     job.run("bench.step", job.node.python([*words.split(), *job.options]))
 
 

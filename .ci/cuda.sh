@@ -2,7 +2,7 @@
 # shellcheck shell=bash
 # Read by .ci/run. The stages that compile CUDA programs, and run them on this machine's GPUs, or
 # else under an emulator if its sources are there.
-: "${jobs:?}" "${turn:?}"
+: "${jobs:?}" "${seed:?}"
 emulator=${SCAPE_CUDA_EMULATOR:-../shared/gpuless}
 # Only the stages for NVIDIA's NCCL pass it on to the emulator.
 named_nccl=${GPULESS_NCCL:-}
@@ -254,11 +254,11 @@ cuda_sites_extras() {
   on_nvidia 4 device_tests "${targets_of[cuda_sites_extras]}"
 }
 
-# The tests that otherwise run on the stand-in. In rotation it takes every third of them.
+# The tests that otherwise run on the stand-in. Outside `all` it takes every third of them.
 cuda_nvidia() {
   needs_emulator || return 0
   local part=()
-  ${whole:?} || part=(--tests-information "$((${round:?} % 3 + 1)),,3")
+  ${whole:?} || part=(--tests-information "$((seed % 3 + 1)),,3")
   SCAPE_TEST_NCCL_DEADLINE_MS=10000 sampled 8 on_nvidia 4 \
     device_tests "${targets_of[cuda_nvidia]}" --label-exclude nvidia "${part[@]}"
 }
@@ -268,10 +268,10 @@ other_schedules() {
   needs_emulator || return 0
   on_stand_in lazy 1 healthy_tests "$1" cuda
   on_stand_in eager 2 healthy_tests "$1" cuda
-  on_stand_in "random:$turn" 3 healthy_tests "$1" cuda
+  on_stand_in "random:$seed" 3 healthy_tests "$1" cuda
   on_stand_in lazy 8 healthy_tests "$1" cuda
   on_stand_in eager 8 failure_tests "$1"
-  on_stand_in "random:$turn" 4 failure_tests "$1"
+  on_stand_in "random:$seed" 4 failure_tests "$1"
 }
 
 cuda_schedules() { other_schedules "${targets_of[cuda_schedules]}"; }
@@ -306,7 +306,7 @@ cuda_recovery() {
   local schedule
   on_nvidia 4 example_tests paci_nccl
   on_nvidia 4 device_tests regroup_nccl
-  for schedule in lazy eager "random:$turn"; do
+  for schedule in lazy eager "random:$seed"; do
     on_stand_in "$schedule" 4 failure_tests 'paci_nccl regroup_nccl'
   done
 }

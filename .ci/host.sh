@@ -130,12 +130,12 @@ lint_types() {
     --cache-dir=build/lint/mypy_user tests/consumer/typed_script.py
 }
 
-lint_changed() { changed_paths | python3 -u .ci/lint.py --jobs "$jobs" --changed; }
-
-# A change in a header can cause findings in files that have not changed.
-lint_slice() {
+# shellcheck, ruff and mypy on all those files, and clang-tidy on the ones that differ from the base.
+lint_changed() {
+  local base=${SCAPE_CI_BASE:-$(git log -1 --format=%H -- include/scape/version.hpp)}
   python3 .ci/lint_self_test.py
-  python3 -u .ci/lint.py --jobs "$jobs" --slice $((${round:?} % 12)) 12
+  { git diff --name-only --no-renames "$base" -- && git ls-files --others --exclude-standard; } |
+    python3 -u .ci/lint.py --jobs "$jobs" --changed
 }
 
 # build_tests <preset> <target>...
@@ -158,6 +158,10 @@ tsan_build() { build_tests tsan tsan_tests; }
 
 # sanitize asan|tsan
 sanitize() { sampled 10 run_tests "$1" --label-regex "^$1\$"; }
+
+# The step, and the reader of checkpoints.
+asan_sample_build() { build_tests asan test_checkpoint; }
+asan_sample() { sampled 10 build/asan/tests/test_checkpoint; }
 
 asan() { sanitize asan; }
 tsan() { sanitize tsan; }

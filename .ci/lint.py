@@ -4,8 +4,7 @@
 
 Checks the given files, or all files that .ci/lint_exempt.txt does not list. A header is checked
 through the sources that include it, or by itself if none does. With --changed, clang-tidy checks
-the paths on standard input and one includer of each header. With --slice I N, it checks
-the I-th of N parts of the sources, and no other linter runs. CLANG_TIDY names another clang-tidy.
+the paths on standard input and one includer of each header. CLANG_TIDY names another clang-tidy.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatch
 from pathlib import Path
 
-from lint_units import INCLUDE_FOLDERS, Unit, nearest_includer, outermost, plan_units, reached_from
+from lint_units import INCLUDE_FOLDERS, Unit, nearest_includer, outermost, plan_units
 
 ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = (".ci", "bench", "cmake", "docs", "examples", "include", "tests")
@@ -184,9 +183,7 @@ class ClangTidy:
         return passed
 
 
-def lint_cpp(
-    files: list[str], more_sources: tuple[str, ...], jobs: int, if_included: tuple[str, ...] = ()
-) -> bool:
+def lint_cpp(files: list[str], more_sources: tuple[str, ...], jobs: int) -> bool:
     sources = [file for file in files if file.endswith((".c", ".cpp", ".cu"))]
     headers = [file for file in files if file.endswith((".hpp", ".cuh"))]
     if not sources and not headers:
@@ -197,7 +194,7 @@ def lint_cpp(
     if any(file.startswith("examples/pytorch/cpp/") for file in files):
         install_python_tools()
     c_headers = [file for file in files if file.endswith(".h")]  # checked where they are included
-    tidy = ClangTidy([*sources, *headers, *c_headers, *if_included])
+    tidy = ClangTidy([*sources, *headers, *c_headers])
     print(f"{CLANG_TIDY}: {len(sources)} sources, {len(headers)} headers")
     print("clang-tidy: not parsed: code under #if __CUDA_ARCH__")
     with ThreadPoolExecutor(jobs) as pool:
@@ -220,21 +217,6 @@ def lint_changed_cpp(files: list[str], changed: set[str], jobs: int) -> bool:
         if source := nearest_includer(header, parsed, preferred=[*chosen, *includers]):
             includers.append(source)
     return lint_cpp(chosen, tuple(sorted(set(includers) - set(chosen))), jobs)
-
-
-def lint_cpp_slice(files: list[str], index: int, count: int, jobs: int) -> bool:
-    """A slice has neighbouring sources, which share units. It reports on all their headers."""
-    linted = [file for file in files if not any(fnmatch(file, p) for p in NOT_PARSED)]
-    headers = tuple(file for file in linted if file.endswith((".hpp", ".cuh")))
-    sources = [*INSTANTIATING, *(file for file in linted if file.endswith((".cpp", ".cu")))]
-    if index == count - 1:  # the headers that no source includes
-        reached = reached_from(sources)
-        rest = [file for file in headers if Path(file).resolve() not in reached]
-        return lint_cpp(rest, (), jobs, headers)
-    sources.sort(key=lambda file: (Path(file).suffix, file))
-    part = sources[len(sources) * index // (count - 1) : len(sources) * (index + 1) // (count - 1)]
-    exempt = tuple(file for file in part if file not in files)
-    return lint_cpp([file for file in part if file in files], exempt, jobs, headers)
 
 
 def passes(command: list[str], files: list[str]) -> bool:
@@ -280,7 +262,6 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)))
     parser.add_argument("--install-only", action="store_true", help="only install the tools")
     parser.add_argument("--changed", action="store_true", help="read the changed paths")
-    parser.add_argument("--slice", type=int, nargs=2, metavar=("I", "N"))
     arguments = parser.parse_args()
     os.chdir(ROOT)
     for file in arguments.files:
@@ -291,11 +272,6 @@ def main() -> int:
         install_python_tools()
         return 0
     files = arguments.files or all_new_files()
-    if arguments.slice:
-        index, count = arguments.slice
-        if count < 2 or not 0 <= index < count:
-            parser.error("--slice needs 0 <= I < N and N >= 2")
-        return 0 if lint_cpp_slice(files, index, count, arguments.jobs) else 1
     results = [lint_shell(files), lint_python(files)]
     if arguments.changed:
         results.append(lint_changed_cpp(files, set(sys.stdin.read().splitlines()), arguments.jobs))

@@ -66,14 +66,6 @@ def included_by(file: Path) -> frozenset[Path]:
     return frozenset(header for header in headers if header)
 
 
-def reached_from(files: list[str]) -> set[Path]:
-    """The files, and the project's headers that they include at any depth."""
-    reached = {Path(file).resolve() for file in files}
-    while more := {header for file in reached for header in included_by(file)} - reached:
-        reached |= more
-    return reached
-
-
 def nearest_includer(header: str, files: list[str], preferred: list[str]) -> str | None:
     """A source among `files` that includes the header: a preferred one, or else the nearest."""
     rest = {f: Path(f).resolve() for f in files if f.endswith((".hpp", ".cuh", ".cpp", ".cu"))}

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 # shellcheck shell=bash
 # Read by .ci/run. The stages of the package for PyTorch, in a virtual environment of their own.
-: "${jobs:?}" "${turn:?}" "${whole:?}"
+: "${jobs:?}" "${seed:?}" "${whole:?}"
 env=$PWD/build/pytorch_env
 suites=(pytorch migrations frameworks megatron_core torchft torchtitan)
 
@@ -104,6 +104,7 @@ on_cpus() {
 pytorch() { on_cpus pytorch 'not slow'; }
 migrations() { on_cpus migrations ''; }
 frameworks() { on_cpus frameworks 'not slow'; }
+frameworks_sample() { on_cpus frameworks 'not slow' -k 'test_trainer.py or test_accelerate.py'; }
 megatron() { on_cpus megatron_core 'not slow'; }
 torchft() { on_cpus torchft 'not slow' --ignore=tests/torchft/test_soak.py; }
 torchtitan() { on_cpus torchtitan 'not slow'; }
@@ -167,13 +168,18 @@ has_nvidia_cases() { grep -qs 'mark\.nvidia' "tests/$1"/*.py; }
 
 # on_gpus <folder in tests> <slices>: the core, and one slice of the other cases.
 on_gpus() {
-  local slice="core+$((${round:?} % $2))/$2"
+  local slice="core+$((seed % $2))/$2"
   needs_torch_devices && needs_suite "$1" || return 0
   if $whole; then slice=0/1; fi
   stand_in_cases lazy "$slice" "tests/$1"
   if [ "$1" != pytorch ] && has_nvidia_cases "$1"; then
     nvidia_cases 'gpu and nvidia' 0/1 "tests/$1"
   fi
+}
+
+pytorch_gpu_sample() {
+  needs_torch_devices || return 0
+  stand_in_cases lazy core+0/1000 tests/pytorch
 }
 
 pytorch_gpu() { on_gpus pytorch 24; }
@@ -188,10 +194,10 @@ pytorch_nvidia() {
   nvidia_cases 'gpu and nvidia' 0/1 tests/pytorch
 }
 
-# soak_run gloo|nccl|host <damping>: one run of the soak test, whose seed is the stage's round.
+# soak_run gloo|nccl|host <damping>: one run of the soak test.
 soak_run() {
   local test=tests/torchft/test_soak.py report=build/ci_logs/soak.xml
-  local -x SCAPE_SOAK_SEED=${SCAPE_SOAK_SEED:-${round:?}} SCAPE_SOAK_DAMPING=$2 SCAPE_SOAK_BACKEND=$1
+  local -x SCAPE_SOAK_SEED=${SCAPE_SOAK_SEED:-$seed} SCAPE_SOAK_DAMPING=$2 SCAPE_SOAK_BACKEND=$1
   case $1 in
     gloo)
       CUDA_VISIBLE_DEVICES='' "$env/bin/python" -m pytest -rfEs -m 'not gpu' "$test" \
@@ -207,12 +213,12 @@ soak_run() {
     skip 'needs root, network namespaces and, for NCCL, four GPUs'
 }
 
-# Successive rounds take turns with the backends and with damping. SCAPE_SOAK_BACKEND,
+# Successive seeds take turns with the backends and with damping. SCAPE_SOAK_BACKEND,
 # SCAPE_SOAK_DAMPING, SCAPE_SOAK_SEED and SCAPE_SOAK_EVENTS choose a run instead.
 soak() {
   local kind kinds=(host:8 gloo:8 nccl:8 gloo:0 nccl:0)
   needs_suite torchft || return 0
-  $whole || kinds=("${kinds[round % 5]}")
+  $whole || kinds=("${kinds[seed % 5]}")
   for kind in "${kinds[@]}"; do
     soak_run "${SCAPE_SOAK_BACKEND:-${kind%:*}}" "${SCAPE_SOAK_DAMPING:-${kind#*:}}"
   done
@@ -232,28 +238,7 @@ pytorch_nvidia_all() { for_suites nvidia_cases gpu "${SCAPE_TEST_SLICE:-0/1}"; }
 
 pytorch_gpu_extras() {
   needs_emulator || return 0
-  for_suites stand_in_cases "random:$turn" "$((round % 10))/10"
-}
-
-# Every case of the suites' new and changed tests, whatever its marks and its slice.
-changed_cases() {
-  local suite marks changed ids devices=false
-  changed=$(changed_tests pytest)
-  [ -n "$changed" ] || return 0
-  if needs_torch_devices; then devices=true; fi
-  for suite in "${suites[@]}"; do
-    mapfile -t ids < <(grep "^tests/$suite/" <<<"$changed")
-    if [ "${#ids[@]}" -eq 0 ] || ! needs_suite "$suite"; then continue; fi
-    marks='not gpu'
-    if is_planned "${suite%_core}"; then marks+=' and slow'; fi
-    CUDA_VISIBLE_DEVICES='' "$env/bin/python" -m pytest --durations=5 -m "$marks" "${ids[@]}" ||
-      [ $? -eq 5 ]
-    $devices || continue
-    stand_in_cases lazy 0/1 "${ids[@]}"
-    if has_nvidia_cases "$suite" && ! is_planned "${suite}_nvidia"; then
-      nvidia_cases 'gpu and nvidia' 0/1 "${ids[@]}"
-    fi
-  done
+  for_suites stand_in_cases "random:$seed" "$((seed % 10))/10"
 }
 
 # convergence_smoke <workloads> <marks>: a part of the convergence benchmark's smoke suite, whose

@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SOURCE_FOLDERS = (".ci", "bench", "cmake", "docs", "examples", "include", "tests")
 SOURCE_SUFFIXES = (".cpp", ".cu", ".cuh", ".hpp", ".py", ".sh")
 EXTERNAL_MODULES = ("pip", "pytest", "venv")
-CI_COMMANDS = ("all", "extras", "part", "plan", "slice")
+CI_COMMANDS = ("all", "part")
 GOOGLE_BENCHMARK = ("counters_tabular", "filter", "repetitions", "min_time", "out")
 # Source folders whose programs are built in a folder of another name.
 OUTPUT_FOLDERS = {

@@ -182,7 +182,6 @@ build_benchmarks() {
 }
 
 bench_build() { build_benchmarks bench_step collectives_threads; }
-cost_model_build() { build_benchmarks scaling; }
 bench_extras_build() { build_benchmarks all; }
 
 open_mpi=(mpirun.openmpi --allow-run-as-root --oversubscribe --mca btl 'self,vader'
@@ -218,11 +217,8 @@ bench() {
   time_collectives "$programs/collectives/collectives_threads"
 }
 
-cost_model() { sh tests/scaling_cli.sh "$PWD/build/bench/bench/scaling/scaling"; }
-
 bench_extras() {
   local benchmark programs=$PWD/build/bench/bench
-  sh tests/network_cli.sh "$programs/network/network" "${open_mpi[@]}"
   rm -rf "$programs/checkpoint/files"
   "$programs/checkpoint/bench_restart" "$programs/checkpoint/files" 20000
   for benchmark in "$programs"/bench_*; do time_kernels "$benchmark"; done

@@ -1,12 +1,4 @@
 # SPDX-License-Identifier: Apache-2.0
-# The manual runs two groups of programs from the build folders `network` and `cuda`.
-if(NOT TARGET scape_report)
-  add_subdirectory(../examples/support examples_support)
-endif()
-if(TARGET scape_report)
-  add_subdirectory(step/mpi network)
-  add_subdirectory(scaling)
-endif()
 if(SCAPE_GLOO)
   add_executable(hidden_step step/gloo/hidden.cpp)
   target_link_libraries(hidden_step PRIVATE scape_development scape::gloo)
@@ -26,5 +18,5 @@ endif()
 add_subdirectory(primitives)
 add_subdirectory(collectives)
 if(SCAPE_CUDA)
-  add_subdirectory(primitives/cuda cuda)
+  add_subdirectory(primitives/cuda cuda)  # The manual runs them from the build folder `cuda`.
 endif()

@@ -76,8 +76,6 @@ for program in paci basis_rotation; do
   check_options $program bench/studies/$program
   check_options ${program}_nccl examples/$program
 done
-check_options network bench/step/mpi
-check_options scaling bench/scaling
 check_options train.py examples/pytorch
 
 # Quoted messages: the parts around each ellipsis, in the first column of the tables of messages.

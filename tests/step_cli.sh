@@ -103,19 +103,6 @@ says '^peer +step ms +over plain dense +over best dense +CPU ms +MB +peak MiB +B
 step --workload synthetic --peers ddp && fail 'an unknown peer ran'
 grep -q "this workload's peers are" stderr || fail 'an unknown peer'
 
-"$program" - << 'END' > stdout 2> stderr || fail 'a tiny model'
-import tokenizers, transformers
-words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"?": 0, "import": 1}, unk_token="?"))
-words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-transformers.PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained("model")
-sizes = dict(hidden_size=32, intermediate_size=64, num_attention_heads=2, num_hidden_layers=1)
-transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=2, **sizes)).save_pretrained("model")
-END
-step --workload pretrained --model model --links loopback --dtypes bfloat16 --context 8 \
-  --steps 1 || fail 'pretrained'
-says '^== loopback, 2 ranks, model, .* in bfloat16$' '^peer +step ms +added ms .* loss$' \
-  '^alone +[0-9.]+ +0\.00 ' '^ddp-masters ' '^scape: rank 1: .*opt\.memory'
-
 step --workload gpt --links loopback --out log --ranks 2 --device cpu --peers alone ddp-adamw \
   scape-adamw:density=0.1 --steps 6 --evaluate-every 4 --layers 1 --width 16 --context 16 ||
   fail 'gpt'

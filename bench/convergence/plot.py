@@ -17,7 +17,6 @@ STYLES = {  # name, marker, colour
     "dense": ("dense", "s", "#475569"),
     "muon": ("dense Muon", "X", "#b91c1c"),
     "scape": ("scape", "o", "#2563eb"),
-    "prototype": ("scape's prototype", "o", "#0891b2"),
     "accumulate": ("accumulation", "v", "#db2777"),
     "powersgd": ("PowerSGD", "D", "#9333ea"),
     "diloco": ("DiLoCo", "^", "#16a34a"),

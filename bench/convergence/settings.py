@@ -39,7 +39,6 @@ SMALL_LANGUAGE = ("experts", "short_finetune", "lora")
 DEPEND_ON_RANKS = ("train_gpt", "resnet", "experts")
 LLAMAS = {1: (2, 64, 176), 2: (4, 128, 352), 3: (5, 256, 704)}  # layers, width, the MLP's width
 BUCKET_SETTINGS = ("residual", "micro_batches")  # of scape with buckets
-LOCAL_SETTINGS = ("local_share", "outer_lr", "error_decay")  # of the prototype with local steps
 SCHEDULE = (
     *("ramp", "ramp_length", "ramp_power", "flush"),
     *("delay", "delay_start", "kill_every", "damping"),
@@ -59,17 +58,13 @@ METHOD_SETTINGS = {
         *SCHEDULE,
         *BUCKET_SETTINGS,
     ),
-    "prototype": (
-        *("density", "ramp", "ramp_power", "start_density", "block_length", "mask_every"),
-        *("bits", "change_bits", "local_steps", *LOCAL_SETTINGS),
-    ),
     "accumulate": ("interval",),
     "powersgd": ("matrix_rank", "dense_start", "bits"),
     "diloco": DILOCO_SETTINGS,
     "muloco": (*DILOCO_SETTINGS, "error_decay", "muon_scale"),
     "sparseloco": ("interval", "density", "outer_lr", "error_decay"),
 }
-PEER_BITS = {"powersgd": (32, 16), "diloco": (32, 4), "muloco": (32, 4), "prototype": (4, 2)}
+PEER_BITS = {"powersgd": (32, 16), "diloco": (32, 4), "muloco": (32, 4)}
 METHOD_SPECIFIC = {key for keys in METHOD_SETTINGS.values() for key in keys}
 WORKLOAD_SPECIFIC = {"model": ("finetune",), "size": ("llama",), "epochs": ("llama", "finetune")}
 CHOICES = {
@@ -81,7 +76,6 @@ CHOICES = {
     "block_length": ("1", "8", "16"),
     "residual": ("float32", "bfloat16"),
     "weights": ("float32", "bfloat16"),
-    "change_bits": ("4", "2"),
 }
 RANGES = {
     "size": (min(LLAMAS), max(LLAMAS)),
@@ -95,10 +89,6 @@ RANGES = {
     "damping": (0, 32),
     "error_decay": (0, 1),
     "muon_scale": (0, 1e3),
-    "local_share": (0, 1),
-    "local_steps": (0, 1e8),
-    "mask_every": (1, 1e8),
-    "start_density": (1e-6, 1),
     "ramp_length": (0, 1e8),
     "ramp_power": (0.01, 100),
     **dict.fromkeys(("ranks", "steps", "batch", "interval", "matrix_rank"), (1, 1e8)),
@@ -174,11 +164,6 @@ class Run:
     error_decay: float = 0.95
     muon_scale: float = 1.0
     bits: int = 32
-    change_bits: int = 4
-    start_density: float = 1.0
-    mask_every: int = 1
-    local_steps: int = 0
-    local_share: float = 0.0
     ranks: int = 4
     skew: int = 0
     lr: float = 0.0
@@ -224,8 +209,6 @@ class Run:
     def uses(self, key: str) -> bool:
         if key in WORKLOAD_SPECIFIC:
             return self.workload in WORKLOAD_SPECIFIC[key]
-        if self.method == "prototype" and key in LOCAL_SETTINGS:
-            return self.local_steps > 0
         return key not in METHOD_SPECIFIC or key in METHOD_SETTINGS[self.method]
 
     def canonical(self) -> Run:
@@ -309,10 +292,8 @@ def make_run(**given: Any) -> Run:
         raise ValueError("weights=bfloat16 needs rule=adamw, and another workload than train_gpt")
     if run.uses("bits") and run.bits not in (bits := PEER_BITS[run.method]):
         raise ValueError(f"bits={run.bits}: {run.method} sends {bits[0]} or {bits[1]} bits")
-    if run.method in ("sparseloco", "prototype") and run.density == 0:
+    if run.method == "sparseloco" and run.density == 0:
         raise ValueError(f"{run.method} needs a density above 0")
-    if run.method == "prototype" and run.rule != "adamw":
-        raise ValueError("the prototype has only the rule adamw")
     if run.overlap > run.interval:
         raise ValueError(f"overlap={run.overlap} is longer than interval={run.interval}")
     if run.batch % run.ranks:

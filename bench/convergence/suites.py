@@ -64,8 +64,6 @@ FEW_SPARSELOCO = "method=sparseloco interval=8 density=0.048 lr=6e-3 outer_lr=0.
 FEW_SCAPE = "block_length=8 ramp=0.75 lr=2.5e-3"
 TERNARY = "wire=ternary block_length=8 ramp=0.75 lr=3e-3"
 BEST_TERNARY = f"{TERNARY} density=0.012 ramp_power=0.21"
-TWO_BITS = f"method=prototype bits=2 change_bits=2 {WARM_UP} lr=4e-3"
-LOCAL_STEPS = "method=prototype bits=2 change_bits=2 ramp=0 outer_lr=1 error_decay=1 lr=4e-3"
 FEWER_BYTES = (
     f"{FEW_SPARSELOCO} outer_lr=0.6,0.35 seed=1,2,3",
     f"{FEW_SPARSELOCO} outer_lr=0.47,0.85",
@@ -80,14 +78,6 @@ FEWER_BYTES = (
     f"{FEW_SCAPE} density=0.008 ramp_power=0.14",
     f"{FEW_SCAPE} density=0.005 ramp_power=0.2 lr=2.5e-3,4e-3",
     f"{FEW_SCAPE} density=0.005 ramp_power=0.2 lr=3e-3 rule=adams",
-    f"{TWO_BITS} density=0.015 start_density=0.2 block_length=8 seed=1,2,3",
-    f"{TWO_BITS} density=0.013 ramp_power=0.25 block_length=8",
-    f"{TWO_BITS} density=0.0054 start_density=0.1",
-    f"{TWO_BITS} density=0.005 start_density=0.05 bits=4 change_bits=4",
-    f"{TWO_BITS} density=0.011 start_density=0.2 mask_every=4",
-    f"{LOCAL_STEPS} density=0.039 local_steps=1 local_share=1 block_length=16",
-    f"{LOCAL_STEPS} density=0.16 local_steps=4 local_share=1 block_length=16 lr=8e-3",
-    f"{LOCAL_STEPS} density=0.16 local_steps=8",
     # A second model, at two thirds of the rates.
     f"size=2 {FEW_SPARSELOCO} outer_lr=0.35 lr=4e-3",
     f"size=2 {TERNARY} density=0.017 ramp_power=0.14 lr=2e-3",

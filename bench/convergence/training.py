@@ -19,7 +19,6 @@ from .llama import Llama
 from .method import Method
 from .native import Library
 from .peers import PEERS
-from .prototype import prototype
 from .ranks import Scape
 from .real_language import OBJECTIVES
 from .real_models import REAL_MODELS
@@ -82,8 +81,6 @@ def make_workload(run: Run, corpus: Corpus, library: Library) -> Workload:
 def make_method(run: Run, workload: Workload, library: Library) -> Method:
     if run.method == "scape":
         return Scape(run, workload, library.binary(run.target))
-    if run.method == "prototype":
-        return prototype(run, workload)
     return PEERS[run.method](run, workload)
 
 

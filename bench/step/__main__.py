@@ -8,12 +8,9 @@
     python -m bench.step --device cuda --ranks 8 --size 256
     python -m bench.step --workload messages --links 10gbit:100ms:0%    # those of a 1 B model
     python -m bench.step --workload synthetic             # synchronization and optimizer alone
-    python -m bench.step --workload pretrained            # whole steps of a language model
     python -m bench.step --workload gpt --links 1gbit     # time to a loss
-    python -m bench.step --engine mpi                     # the C++ optimizer, without PyTorch
 
---help describes the chosen workload or engine. Needs Linux, and for the engine torch the package
-in examples/pytorch.
+--help describes the chosen workload. Needs Linux, and the package in examples/pytorch.
 """
 
 from __future__ import annotations
@@ -21,20 +18,17 @@ from __future__ import annotations
 import argparse
 import importlib
 
-from . import mpi_engine, table
+from . import table, torch_engine
 from .launcher import LOOPBACK
 
 # These are modules, each with a class WORKLOAD.
-WORKLOADS = ("layers", "messages", "synthetic", "pretrained", "gpt")
+WORKLOADS = ("layers", "messages", "synthetic", "gpt")
 
 
 def main() -> None:
     choice = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    default = "(default: layers; synthetic with --engine mpi)"
-    choice.add_argument("--workload", choices=WORKLOADS, help=default)
-    choice.add_argument("--engine", choices=["torch", "mpi"], default="torch")
+    choice.add_argument("--workload", choices=WORKLOADS, default="layers", help="(default: layers)")
     chosen, _ = choice.parse_known_args()
-    chosen.workload = chosen.workload or ("synthetic" if chosen.engine == "mpi" else "layers")
     parser = argparse.ArgumentParser(
         parents=[choice], epilog=table.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -42,14 +36,6 @@ def main() -> None:
     links += " With a loss, even of 0%%, the hosts have Linux's default TCP; otherwise it is tuned"
     parser.add_argument("--links", nargs="+", default=[LOOPBACK], help=links)
     parser.add_argument("--ranks", type=int, default=2, help="(default: %(default)s)")
-    if chosen.engine == "mpi":
-        if chosen.workload != "synthetic":
-            parser.error("--engine mpi has only the synthetic workload")
-        parser.description = f"{__doc__}\n{mpi_engine.__doc__}"
-        mpi_engine.main(parser)
-        return
-    from . import torch_engine  # so that the other engine needs no torch
-
     module = importlib.import_module(f".{chosen.workload}", __package__)
     parser.description = f"{__doc__}\n{module.__doc__}"
     torch_engine.main(parser, module.WORKLOAD)

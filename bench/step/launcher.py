@@ -70,13 +70,3 @@ def launch(link: str, count: int, function: Callable[[int], None], imports: Sequ
         for process in ranks:
             process.kill()
             process.join()
-
-
-def launch_mpi(link: str, count: int, command: Sequence[str]) -> None:
-    """Runs `command` with mpirun, within `hosts`. Exits if it fails."""
-    mpirun = ["mpirun", "-n", str(count)] if link == LOOPBACK else ["sh", str(HOSTS), "run"]
-    environment = dict(os.environ)
-    if link != LOOPBACK:  # as in mpi/run.sh
-        environment |= {"OMPI_MCA_btl_tcp_flags": "send", "OMPI_MCA_mpi_yield_when_idle": "1"}
-    if code := subprocess.call([*mpirun, *command], env=environment):
-        sys.exit(code)

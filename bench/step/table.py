@@ -7,7 +7,6 @@ over ...     speed-up over the fastest of those dense peers
 ... / added  the time that the fastest of those adds, divided by this peer's
 ramp s       scape's whole sparsity warm-up, with --time-ramp
 ramp adds s  less as many of the timed steps
-model ms     the step by the cost model of bench/scaling
 CPU ms       rank 0's processor time; on GPUs the time to enqueue the step
 MB           payload received per step, in the mean over ranks
 peak MiB     growth since before the model was made, on the larger rank; without NCCL's buffers
@@ -54,7 +53,6 @@ class Result:
 
     step_ms: float
     received_mb: float
-    model_ms: float | None = None
     cpu_ms: float | None = None
     peak_mib: float | None = None
     bytes_per_parameter: float | None = None
@@ -100,7 +98,6 @@ def print_table(results: Mapping[str, Result], baselines: Mapping[str, Sequence[
             *((f"{title} added / added", gain(ms, added), 2) for title, ms in fastest.items()),
             ("ramp s", r.ramp.seconds if r.ramp else None, 2),
             ("ramp adds s", r.ramp.added_seconds(r.step_ms) if r.ramp else None, 2),
-            ("model ms", r.model_ms, 2),
             ("CPU ms", r.cpu_ms, 2),
             ("MB", r.received_mb, 2),
             ("peak MiB", r.peak_mib, 0),
@@ -145,7 +142,5 @@ def print_round_trips(by_link: Mapping[str, Mapping[str, Result]]) -> None:
         for name, near in runs[low].items():
             far = runs[high][name]
             rows[name] = {"round trips": f"{(far.step_ms - near.step_ms) / (high - low):.2f}"}
-            if far.model_ms is not None and near.model_ms is not None:
-                rows[name]["model"] = f"{(far.model_ms - near.model_ms) / (high - low):.2f}"
         print(f"\n== round trips waited for at {rate}, from {low:g} to {high:g} ms")
-        print_rows("peer", rows, ["round trips", "model"])
+        print_rows("peer", rows, ["round trips"])

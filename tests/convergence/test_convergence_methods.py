@@ -120,15 +120,6 @@ def test_an_interrupted_run_goes_on_with_the_same_bits(library, tmp_path, settin
     assert torch.equal(method.weights[0] - workload.initial, change)
 
 
-def test_the_prototype_trains_like_the_library(library):
-    settings = "steps=60 ranks=1 clip=0 ramp=0.5"
-    change, traffic = trained(library, f"{settings} method=prototype bits=4")
-    expected, _ = trained(library, settings)
-    assert torch.cosine_similarity(change, expected, 0) > 0.95
-    assert float(change.norm() / expected.norm()) == pytest.approx(1, rel=0.03)
-    assert traffic == pytest.approx(trained(library, f"{settings} ranks=4")[1], rel=0.1)
-
-
 def test_accumulation_averages_each_interval_and_the_remainder(library):
     _, _, method = set_up(library, "method=accumulate interval=5 clip=0")
     updates = {}

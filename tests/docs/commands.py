@@ -27,7 +27,6 @@ GOOGLE_BENCHMARK = ("counters_tabular", "filter", "repetitions", "min_time", "ou
 OUTPUT_FOLDERS = {
     ROOT / "bench/primitives": ROOT / "bench",
     ROOT / "bench/primitives/cuda": ROOT / "bench/cuda",
-    ROOT / "bench/step/mpi": ROOT / "bench/network",
     ROOT / "bench/studies/basis_rotation": ROOT / "examples/basis_rotation",
     ROOT / "bench/studies/paci": ROOT / "examples/paci",
 }
@@ -203,9 +202,9 @@ def check_the_checks() -> Iterator[str]:
         "cmake --preset missing",
         "ctest --preset bench",
         "cmake --preset bench -DSCAPE_MISSING=ON",
-        "true && cmake --build build/bench --target scaling missing",
+        "true && cmake --build build/bench --target bench_step missing",
         "cmake --build build/missing",
-        "build/bench/bench/scaling --flat",
+        "build/bench/bench/missing --flat",
         "mpirun -n 2 build/mpi/examples/train_gpt/train_gpt \\\n  --missing 1",
         "build/bench/bench/bench_step --benchmark_missing=1",
         "torchrun --nproc_per_node=2 examples/pytorch/train.py --missing",

@@ -2,7 +2,7 @@
 #pragma once
 
 //! @file
-//! The channels of many ranks. bench/step/nccl/late_rank.cu shows their effect on NVIDIA's NCCL.
+//! The channels of many ranks.
 
 #include <doctest/doctest.h>
 

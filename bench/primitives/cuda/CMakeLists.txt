@@ -25,8 +25,6 @@ if(TARGET scape::nccl)
   list(APPEND programs cuda_bench_collectives)
   add_executable(nccl_trips EXCLUDE_FROM_ALL ../../step/nccl/trips.cu)
   target_link_libraries(nccl_trips PRIVATE scape_development scape::nccl)
-  add_executable(nccl_late_rank EXCLUDE_FROM_ALL ../../step/nccl/late_rank.cu)
-  target_link_libraries(nccl_late_rank PRIVATE scape_development scape::nccl)
 endif()
 
 # One rank's step, for bench/gpu/step.py.

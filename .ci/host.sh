@@ -15,13 +15,13 @@ fast_linker() {
 }
 
 tools() {
-  sh cmake/bootstrap.sh install g++ cmake ninja-build clang-22 clang-tidy-22 libclang-rt-22-dev \
+  sh cmake/bootstrap.sh install ninja-build clang-22 clang-tidy-22 libclang-rt-22-dev \
     clang-format clang-tidy doxygen lld pkg-config doctest-dev libbenchmark-dev libcli11-dev \
     libeigen3-dev libgloo-dev libopenmpi-dev openmpi-bin libmpich-dev mpich iproute2 python3-venv \
     shellcheck
 }
 
-quick_tools() { sh cmake/bootstrap.sh install g++ cmake ninja-build clang-format doctest-dev python3; }
+quick_tools() { sh cmake/bootstrap.sh install ninja-build clang-format doctest-dev python3; }
 
 # The primitives, and the optimizer with the recommended settings.
 quick_tests() {

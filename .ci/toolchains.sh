@@ -6,7 +6,7 @@ toolchains=$PWD/build/toolchains
 
 # configure_toolchain <name> <compiler> <compiler flags> <cmake argument>...
 configure_toolchain() {
-  sh cmake/bootstrap.sh install g++ cmake ninja-build doctest-dev
+  sh cmake/bootstrap.sh install ninja-build doctest-dev
   "$2" --version | sed -n 1p
   cmake -S tests/toolchains -B "$toolchains/$1" -G Ninja --log-level=WARNING \
     "-DCMAKE_CXX_COMPILER=$2" "-DCMAKE_CXX_FLAGS=$3" "${@:4}"
@@ -113,7 +113,7 @@ test_cmake() {
 cmake_versions() {
   local nvcc=ON
   command -v nvcc >/dev/null || nvcc=OFF
-  sh cmake/bootstrap.sh install g++ ninja-build doctest-dev libcli11-dev libeigen3-dev \
+  sh cmake/bootstrap.sh install ninja-build doctest-dev libcli11-dev libeigen3-dev \
     libopenmpi-dev
   python3 -m pip --version >/dev/null 2>&1 || sh cmake/bootstrap.sh install python3-pip
   test_cmake cmake_oldest 'cmake==4.4.*' "-DWITH_NVCC=$nvcc"

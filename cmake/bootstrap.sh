@@ -13,7 +13,7 @@
 #   sh cmake/bootstrap.sh dist    build and check the PyTorch package's sdist and manylinux wheel, in dist
 #   sh cmake/bootstrap.sh install <package>...    only install Debian packages
 #
-# On Debian and Ubuntu, as root or with passwordless sudo, missing packages are installed first.
+# On Debian and Ubuntu, as root or with passwordless sudo, missing libraries are installed first.
 # SCAPE_OUT names another output folder, SCAPE_JOBS the number of parallel jobs.
 # docs/testing.md lists the variables of the GPU commands.
 set -eu
@@ -24,7 +24,7 @@ fail() {
   exit 1
 }
 
-build_tools='g++ cmake ninja-build'
+build_tools=ninja-build # Debian's g++ and cmake are too old: see expect_toolchain.
 example_libraries='libeigen3-dev libcli11-dev'
 
 missing_packages() {
@@ -67,11 +67,23 @@ has_gloo() {
   echo OFF
 }
 
+# Fails, and names what is missing, unless CMake and the compiler are recent enough.
+expect_toolchain() {
+  lacking=
+  cmake --version 2>/dev/null | awk -F '[ .]' 'NR == 1 { v = $3 * 100 + $4 } END { exit v < 404 }' ||
+    lacking='CMake 4.4 (pip install cmake)'
+  # shellcheck disable=SC2086 # CXX may have arguments
+  printf '#if __GNUC__ < 16 && __clang_major__ < 22\n#error\n#endif\n' |
+    ${CXX:-c++} -E -xc++ - >/dev/null 2>&1 ||
+    lacking="${lacking:+$lacking, and }GCC 16 or clang 22 (as c++, or named in CXX)"
+  [ -z "$lacking" ] || fail "install $lacking"
+}
+
 # configure <folder> <cmake argument>...
 configure() {
   folder=$1
   shift
-  command -v cmake >/dev/null || fail 'cmake is not installed'
+  expect_toolchain
   # A build folder keeps the generator that it was made with.
   if [ ! -f "$folder/CMakeCache.txt" ] && command -v ninja >/dev/null; then
     set -- -G Ninja "$@"

@@ -35,6 +35,7 @@
 #include <scape/sparse_all_gather.hpp>
 #include <scape/sparse_all_reduce.hpp>
 #include <scape/sparse_reduce_scatter.hpp>
+#include <scape/step_buffers.hpp>
 #include <scape/synchronize.hpp>
 #include <scape/tensor_boundaries.hpp>
 #include <scape/update_rule.hpp>

@@ -31,7 +31,7 @@ LAYERS = {
     "detail/primitives/collective_checks detail/primitives/trailer",
     "primitives": "packed_bitmask bitmask/* global_mask partitioned_topk_mask sparse_* "
     "moment_state lagged_mask_allgather collective_handle rebuild_schedule single_buffer_* "
-    "direction_damping detail/primitives/*",
+    "direction_damping step_buffers detail/primitives/*",
     "geometry": "detail/geometry/*",
     "options": "optim/options optim/recipe",
     "checkpoint formats": "detail/checkpoint/* checkpoint_set",

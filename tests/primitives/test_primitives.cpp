@@ -44,20 +44,23 @@ TEST_CASE("the documentation's step through the five primitives") {
 #include "primitives_2.inc"
     CHECK(words == std::vector<scape::mask_word>{0b01010});
     CHECK(packed == std::vector<float>{-3, 2});
+    std::ranges::copy(gradient, b.residual.begin());
 #include "primitives_3.inc"
+    std::ranges::fill(b.residual, 0.0F);
 #include "primitives_4.inc"
     std::vector<scape::mask_word> expected(mask.size());
     scape::pack_global_mask(
         ctx, layout, [](std::int64_t i) { return i % 10 == 0; }, expected);
     CHECK(std::ranges::equal(mask, expected));
 #include "primitives_5.inc"
-    CHECK(sums == std::vector<float>(64, -1));  // each rank's -0.4 is quantized to -0.5
-    CHECK(residual[0] == coefficient * -4 + 0.5F);
-    CHECK(residual[1] == coefficient);
+    CHECK(b.sums.size() == 64);
+    CHECK(std::ranges::count(b.sums, -1.0F) == 64);  // each rank's -0.4 is quantized to -0.5
+    CHECK(b.residual[0] == schedule.gradient_coefficient() * -4 + 0.5F);
+    CHECK(b.residual[1] == schedule.gradient_coefficient());
 #include "primitives_6.inc"
-    for (double const weight : updated) CHECK(weight * 1000 == doctest::Approx(1));  // one lr
-    CHECK(age[0] == 0);
-    CHECK(age[1] == 1);
+    for (double const weight : b.updated) CHECK(weight * 1000 == doctest::Approx(1));  // one lr
+    CHECK(b.state.age[0] == 0);
+    CHECK(b.state.age[1] == 1);
   });
 }
 

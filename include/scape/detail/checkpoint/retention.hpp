@@ -2,43 +2,36 @@
 #pragma once
 
 //! @file
-//! Decides which checkpoints a training loads, sets aside and deletes, from the files' names alone.
-//! A "set" is one checkpoint, which consists of one file per rank, and a "site" has one folder.
-//!
-//! Within a folder, a later run is newer. Sites that were apart have numbered their runs
-//! independently, so between folders the later step is newer.
+//! Decides which checkpoints a training loads, sets aside and deletes, and whether it may save,
+//! from the files' names alone. A "set" is one checkpoint, which consists of one file per rank, and
+//! a "site" has one folder.
 
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <iterator>
-#include <limits>
 #include <map>
+#include <optional>
 #include <set>
 #include <span>
+#include <tuple>
 #include <utility>
 #include <vector>
 
 #include <scape/checkpoint_set.hpp>
 #include <scape/detail/checkpoint/migrations/runless_sets.hpp>
+#include <scape/detail/checkpoint/run_record.hpp>
 
 namespace scape::detail {
 
 //! This holds, for each set, the ranks whose files exist.
 using checkpoint_files = std::map<checkpoint_set, std::set<int>>;
-//! This holds each site's files. A shared folder is a single site. A set without any file says that
-//! the site has once resumed from it, which proves the set part of that site's history.
+//! This holds each site's files. A shared folder is a single site.
 using files_by_site = std::map<int, checkpoint_files>;
-
-inline constexpr std::int64_t any_checkpoint_step = std::numeric_limits<std::int64_t>::max();
 
 [[nodiscard]] inline bool is_complete(checkpoint_set const& set,
                                       std::set<int> const& ranks) noexcept {
   return std::ssize(ranks) == set.ranks;
-}
-
-[[nodiscard]] inline bool is_same_run(checkpoint_set const& a, checkpoint_set const& b) noexcept {
-  return a.run == b.run && a.id == b.id;
 }
 
 //! Returns the complete sets up to step `last`, oldest first.
@@ -65,123 +58,160 @@ inline void add_complete(checkpoint_files& files, checkpoint_set const& set) {
   return all;
 }
 
-//! A run lasts from a load, or a first save, until the ranks stop or change.
-struct checkpoint_run {
-  std::int64_t number = 0;  //!< 0 until the run begins
-  std::uint32_t id = 0;
-  checkpoint_set loaded = {};  //!< the checkpoint from which the run resumed
-  checkpoint_files seen = {};  //!< the files that were in the folder when the run began
-  bool migrated = false;       //!< the training has loaded a set of migrations/runless_sets.hpp
-  std::int64_t saved = 0;      //!< the last step that the run saved
-  std::uint64_t job = 0;       //!< the lineage's id of the ranks that saved it
-
-  [[nodiscard]] bool owns(checkpoint_set const& set) const noexcept {
-    return number > 0 && set.run == number && set.id == id;
-  }
-  //! Whether this run may delete `set`: the run wrote or loaded it, or it has gained no file since
-  //! the run began. A runless set may be deleted only if this training resumed from one.
-  [[nodiscard]] bool may_delete(checkpoint_set const& set, std::set<int> const& ranks) const {
-    if (migrations::is_runless(set) && !migrated) return false;
-    if (owns(set) || set == loaded) return true;
-    auto const before = seen.find(set);
-    return before != seen.end() && std::ranges::includes(before->second, ranks);
-  }
-};
-
 //! Returns the sets up to step `last` of which every file exists at some site, in the order in
-//! which a load tries them.
+//! which a load tries them. A set that has outlasted more rollbacks comes first. Among the others,
+//! a later run is newer within a folder. Sites that were apart have numbered their runs
+//! independently, so between folders the later step is newer.
 [[nodiscard]] inline std::vector<checkpoint_set> checkpoints_to_try(
-    files_by_site const& sites, std::int64_t last = any_checkpoint_step) {
-  auto untried = complete_sets(union_of(sites), last);
+    files_by_site const& sites, run_records const& records,
+    std::int64_t last = any_checkpoint_step) {
+  using candidate = std::pair<std::int64_t, checkpoint_set>;
+  std::set<candidate> untried;
+  for (auto const& set : complete_sets(union_of(sites), last))
+    untried.emplace(rollbacks_of(records, set), set);
   std::vector<checkpoint_set> order;
   while (!untried.empty()) {
-    std::vector<checkpoint_set> offers;
+    std::vector<candidate> offers;
     for (auto const& site : sites) {
-      auto const newest = std::find_if(untried.rbegin(), untried.rend(), [&](auto const& set) {
-        auto const held = site.second.find(set);
+      auto const newest = std::find_if(untried.rbegin(), untried.rend(), [&](auto const& each) {
+        auto const held = site.second.find(each.second);
         return held != site.second.end() && !held->second.empty();
       });
       if (newest != untried.rend()) offers.push_back(*newest);
     }
-    order.push_back(std::ranges::max(
-        offers, {}, [](checkpoint_set const& set) { return std::pair(set.step, set); }));
-    std::erase(untried, order.back());
+    auto const best = std::ranges::max(offers, {}, [](candidate const& each) {
+      return std::tuple(each.first, each.second.step, each.second);
+    });
+    order.push_back(best.second);
+    untried.erase(best);
   }
   return order;
 }
 
-//! Returns the sets that `site` must move out of its folder when training resumes from `loaded`,
-//! oldest first: those that are newer, and those that may be of a training that went on apart.
-//! `sites` must show the folders as they were before `loaded` was copied between them.
-[[nodiscard]] inline std::vector<checkpoint_set> checkpoints_to_set_aside(
-    files_by_site const& sites, int site, checkpoint_set const& loaded) {
-  auto const took_part = [&](checkpoint_files const& files) {
-    return std::ranges::any_of(files,
-                               [&](auto const& entry) { return is_same_run(entry.first, loaded); });
-  };
-  // A site that took part in the loaded run has set aside all other trainings when it joined. So
-  // its earlier runs, up to the steps that it has of them, are the loaded run's history.
-  std::map<std::pair<std::int64_t, std::uint32_t>, std::int64_t> history;
-  for (auto const& [other, files] : sites) {
-    if (!took_part(files)) continue;
-    for (auto const& [set, ranks] : files) {
-      auto& step = history[{set.run, set.id}];
-      step = std::max(step, set.step);
+//! Returns the record of a new run that continues `parent`, or nothing if that has no ranks. If
+//! the job has chosen to go back to step `last`, and any file is later, the run is a rollback.
+[[nodiscard]] inline run_record next_run(files_by_site const& sites, run_records const& records,
+                                         std::uint32_t id, checkpoint_set const& parent,
+                                         std::int64_t last = any_checkpoint_step) {
+  run_record run{parent.run, id, most_rollbacks(records), parent};
+  if (!records.empty()) run.number = std::max(run.number, records.rbegin()->second.number);
+  bool goes_back = false;
+  for (auto const& [set, ranks] : union_of(sites)) {
+    run.number = std::max(run.number, set.run);
+    goes_back = goes_back || set.step > last;
+  }
+  ++run.number;
+  if (goes_back) ++run.rollbacks;
+  return run;
+}
+
+//! Returns a run of another job that bars `run` from saving to a folder with these `files` and
+//! `records`. Such a run has begun no earlier than `run`. Before the first save, pass as `seen` the
+//! files that existed at the load: a job that has saved since then keeps the folder.
+[[nodiscard]] inline std::optional<run_key> rival_run(checkpoint_files const& files,
+                                                      run_records const& records,
+                                                      run_record const& run,
+                                                      checkpoint_files const* seen = nullptr) {
+  for (auto const& [key, other] : records) {
+    if (other.number >= run.number && key != run.key()) return key;
+  }
+  for (auto const& [set, ranks] : files) {
+    bool const is_new = seen != nullptr && !seen->contains(set);
+    if (!run.owns(set) && (set.run >= run.number || is_new)) return run_of(set);
+  }
+  return std::nullopt;
+}
+
+//! What one run does with the sets at the sites. It deletes only sets of its own history, and
+//! what killed saves of the same training have left. All other sets it keeps or sets aside.
+class retention {
+ public:
+  //! `sites` and `records` must outlive the object.
+  retention(files_by_site const& sites, run_records const& records, run_record const& run)
+      : sites_(&sites),
+        records_(&records),
+        run_(run),
+        history_(records, run),
+        all_(union_of(sites)) {}
+
+  //! Returns the sets at `site` that the run does not continue, oldest first.
+  [[nodiscard]] std::vector<checkpoint_set> foreign(int site) const {
+    std::vector<checkpoint_set> result;
+    for (auto const& [set, ranks] : sites_->at(site)) {
+      if (set.run >= run_.number || history_.contains(set) || is_leftover(set)) continue;
+      if (!migrations::is_runless(set) || history_.passes_through(run_of(set)))
+        result.push_back(set);
     }
+    return result;
   }
-  auto const all = union_of(sites);
-  std::vector<checkpoint_set> result;
-  for (auto const& [set, ranks] : sites.at(site)) {
-    if (set == loaded || ranks.empty()) continue;
-    if (migrations::is_runless(set) && !migrations::is_runless(loaded)) continue;
-    auto const known = history.find({set.run, set.id});
-    // An incomplete set of a known run is what a killed save has left.
-    if (known != history.end() && !is_complete(set, all.at(set))) continue;
-    bool const is_older =
-        set.step <= loaded.step && (set.run < loaded.run || is_same_run(set, loaded));
-    if (!is_older || known == history.end() || set.step > known->second) result.push_back(set);
-  }
-  return result;
-}
 
-//! Returns the sets whose files `run` deletes at `site`, oldest first. `busy` lists the sets that
-//! the run is writing or copying, or is about to. These sets stay:
-//!
-//! - the newest set that is complete at the site, and its `keep` predecessors;
-//! - the newest set that the sites complete together, and its `keep` predecessors;
-//! - the busy sets, the run's latest set, and whatever checkpoint_run::may_delete() protects.
-//!
-//! So a folder stays bounded, whatever happens at other sites.
-[[nodiscard]] inline std::vector<checkpoint_set> checkpoints_to_delete(
-    files_by_site const& sites, int site, checkpoint_run const& run, int keep,
-    std::span<checkpoint_set const> busy = {}) {
-  auto const is_sound = [&](checkpoint_set const& set) {
-    return run.owns(set) || set <= run.loaded;
-  };
-  auto const newest_of = [&](checkpoint_files const& files) {
+  //! Returns the foreign() sets that `site` moves out of its folder now. They stay until the run
+  //! has a complete set, and a set from which the site can restart stays until it holds that one.
+  [[nodiscard]] std::vector<checkpoint_set> to_set_aside(int site) const {
+    auto const& here = sites_->at(site);
+    auto result = foreign(site);
+    std::erase_if(result, [&](checkpoint_set const& set) {
+      return !run_.owns(newest_of(is_complete(set, here.at(set)) ? here : all_));
+    });
+    return result;
+  }
+
+  //! Returns the sets whose files the run deletes at `site`, oldest first. These sets stay:
+  //!
+  //! - the newest set that is complete at the site, and its `keep` predecessors;
+  //! - the newest set that the sites complete together, and its `keep` predecessors;
+  //! - the run's latest set, and the `needed` ones, such as those being written or copied;
+  //! - an earlier run's incomplete set, until a complete one has reached its step.
+  //!
+  //! So a folder stays bounded, whatever happens at other sites.
+  [[nodiscard]] std::vector<checkpoint_set> to_delete(
+      int site, int keep, std::span<checkpoint_set const> needed = {}) const {
+    std::set<checkpoint_set> kept(needed.begin(), needed.end());
+    checkpoint_set latest;
+    for (auto const& set : needed) latest = run_.owns(set) ? std::max(latest, set) : latest;
+    for (auto const& [set, ranks] : all_) latest = run_.owns(set) ? std::max(latest, set) : latest;
+    kept.insert(latest);
+    for (auto const* files : {&sites_->at(site), &all_}) {
+      auto const sets = complete_in_history(*files);
+      kept.insert(sets.end() - std::min(std::ssize(sets), std::ptrdiff_t{keep} + 1), sets.end());
+    }
+    auto const newest = newest_of(all_);
+    std::vector<checkpoint_set> result;
+    for (auto const& [set, ranks] : sites_->at(site)) {
+      bool const is_replaced =
+          set < newest && set.step <= newest.step && (history_.contains(set) || is_leftover(set));
+      if (!kept.contains(set) && (run_.owns(set) || is_replaced)) result.push_back(set);
+    }
+    return result;
+  }
+
+ private:
+  [[nodiscard]] std::vector<checkpoint_set> complete_in_history(
+      checkpoint_files const& files) const {
     auto sets = complete_sets(files);
-    std::erase_if(sets, [&](checkpoint_set const& set) { return !is_sound(set); });
-    if (std::ssize(sets) > keep) sets.erase(sets.begin(), sets.end() - keep - 1);
+    std::erase_if(sets, [&](checkpoint_set const& set) { return !history_.contains(set); });
     return sets;
-  };
-  auto const all = union_of(sites);
-  auto const here = newest_of(sites.at(site)), together = newest_of(all);
-  std::set<checkpoint_set> kept(busy.begin(), busy.end());
-  kept.insert(here.begin(), here.end());
-  kept.insert(together.begin(), together.end());
-  checkpoint_set latest;
-  for (auto const& set : busy) latest = run.owns(set) ? std::max(latest, set) : latest;
-  for (auto const& [set, ranks] : all) latest = run.owns(set) ? std::max(latest, set) : latest;
-  kept.insert(latest);
-
-  std::vector<checkpoint_set> result;
-  for (auto const& [set, ranks] : sites.at(site)) {
-    if (kept.contains(set) || !run.may_delete(set, ranks)) continue;
-    // A complete set that the run has passed over stays until the run has replaced it.
-    bool const is_replaced = std::ssize(here) > keep && set < here.front();
-    if (is_sound(set) || is_replaced || !is_complete(set, all.at(set))) result.push_back(set);
   }
-  return result;
-}
+  [[nodiscard]] checkpoint_set newest_of(checkpoint_files const& files) const {
+    auto const sets = complete_in_history(files);
+    return sets.empty() ? checkpoint_set{} : sets.back();
+  }
+  //! Returns whether a killed save has left `set`, in a run of the history or in one that began
+  //! there. What a rollback has abandoned does not count, since an absent site may complete it.
+  [[nodiscard]] bool is_leftover(checkpoint_set const& set) const {
+    if (is_complete(set, all_.at(set)) || rollbacks_of(*records_, set) < history_.rollbacks())
+      return false;
+    if (history_.passes_through(run_of(set))) return true;
+    auto const found = records_->find(run_of(set));
+    return found != records_->end() && found->second.parent.ranks > 0 &&
+           history_.contains(found->second.parent);
+  }
+
+  files_by_site const* sites_;
+  run_records const* records_;
+  run_record run_;
+  run_history history_;
+  checkpoint_files all_;
+};
 
 }  // namespace scape::detail

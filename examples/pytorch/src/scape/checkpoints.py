@@ -4,41 +4,57 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import operator
 import os
 import secrets
 import sys
 import time
 import weakref
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import chain
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
 from . import _core
-from ._checkpoints import migrations
 from ._checkpoints.courier import Courier, Run
-from ._checkpoints.folder import FIRST_SAVE, CheckpointError, Folder, Key, Listing, is_complete
-from ._checkpoints.recovery import Recovery, expect_none, set_aside, together
-from ._checkpoints.saved import SavedCheckpoint
+from ._checkpoints.final_weights import TIMEOUT
+from ._checkpoints.folder import (
+    FIRST_SAVE,
+    SUPERSEDED,
+    CheckpointError,
+    Folder,
+    Key,
+    Listing,
+    is_complete,
+)
+from ._checkpoints.loading import load_checkpoint, load_of_guide
+from ._checkpoints.recovery import Recovery, expect_none, together, warn
 from ._checkpoints.sites import Sites
-from ._checkpoints.snapshot import Sizes, Snapshot, nonfinite_in, shared_files
+from ._checkpoints.snapshot import Sizes, Snapshot, shared_files
 from ._checkpoints.state import State
 from ._checkpoints.throttle import Throttle
+from ._comm import standalone
 from ._comm.error_text import without_prefix
 from ._comm.lifeline import PeerError, link_of
-from ._comm.notices import announce
+from ._comm.notices import log
 from ._comm.side_channel import SideChannel
-from ._frameworks import deliver_after_load
+from ._comm.transport import HOST
 from ._watch.audit import listed
 from .optimizer import SparseOptimizer
 
 _MOST_STEPS = 10**18 - 1
 _couriers: weakref.WeakSet[Courier] = weakref.WeakSet()
-os.register_at_fork(after_in_child=_couriers.clear)
+# For each folder, this has the last save whose outcome the script has not waited for.
+_unconfirmed: dict[Path, tuple[Key, list[str], bool]] = {}
+# These models and optimizers have been given to load(), perhaps that of another folder.
+_loaded: weakref.WeakSet[Any] = weakref.WeakSet()
+os.register_at_fork(after_in_child=lambda: (_couriers.clear(), _unconfirmed.clear()))
 
 
 @atexit.register
@@ -53,6 +69,19 @@ def _finish_saves() -> None:
                 courier.wait()
         courier.close("this process is exiting")
         courier.sites.channel.let_threads_end()
+    lost = [
+        f"{path} does not hold step {key[1]} whole"
+        for path, (key, failures, needs_peers) in _unconfirmed.items()
+        if failures
+        or (needs_peers and key in (held := Folder(path).listing()) and not is_complete(held, key))
+    ]
+    if lost and crash is None:
+        log.error("scape: the last save has failed: %s", "; ".join(lost))
+        logging.shutdown()
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            with suppress(OSError, ValueError):
+                stream.flush()
+        os._exit(1)  # An exit handler has no other way to change the status.
 
 
 class _Intent(NamedTuple):
@@ -62,8 +91,7 @@ class _Intent(NamedTuple):
         refusal: why its state must not be saved, if so.
         failures: the files of earlier saves that it could not write.
         parent: the checkpoint that its present state continues, if any.
-        has_loaded: whether it has called load() or saved before.
-        listing, history: those of its Folder.
+        may_begin: whether load() was called for its model, or it has saved before.
         sizes, weights: those of its Snapshot.
     """
 
@@ -71,12 +99,10 @@ class _Intent(NamedTuple):
     refusal: str | None
     failures: list[str]
     parent: Key | None
-    has_loaded: bool
-    listing: Listing
-    history: list[Key]
+    may_begin: bool
+    place: list[Any]
     sizes: Sizes
     weights: Mapping[str, tuple[tuple[int, ...], bytes]]
-    nonce: int
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -104,16 +130,13 @@ class Checkpoints:
 
     Args:
         folder: a path on this rank's machine, which only this training uses.
-        state: objects by name, among them scape's optimizers and the model. Each has `state_dict`
-            and `load_state_dict`, or is a dict, a tensor or a torch.Generator, and is restored in
-            place. Values may be containers, numbers, strings, arrays and tensors, also DTensors.
-            They may differ between ranks.
+        state: objects by name, such as the model and scape's optimizers. Each call reads it anew.
+            It may hold objects with `state_dict` and `load_state_dict`, random generators, NumPy's
+            arrays, and whatever torch.load accepts with `weights_only`. Values may differ between
+            ranks. A load restores them in place, and replaces numbers and such in their container.
         keep: how many complete checkpoints a site keeps.
         process_group: all ranks of the job. By default it is the default group, and after a
             regroup the optimizer's ranks.
-
-    Raises:
-        TypeError: if `state` has none of scape's optimizers, or an object of another kind.
     """
 
     def __init__(
@@ -130,51 +153,59 @@ class Checkpoints:
             raise RuntimeError(
                 "scape: checkpoints need torch.serialization.set_crc32_options(True)"
             )
-        self._folder, self._state = Folder(folder), State(state)
+        self._folder, self._given, first = Folder(folder), state, State(state)
         self._keep, self._given_group = min(_count("keep", keep, 1), 1 << 30), process_group
         self._failures: list[str] = []
-        self._throttle = Throttle()
-        hook = self._state.leader.register_step_post_hook(partial(_note_step, self._throttle))
-        weakref.finalize(self, hook.remove)
+        self._throttle, self._leader = Throttle(), first.leader
+        if first.leader is not None:
+            hook = first.leader.register_step_post_hook(partial(_note_step, self._throttle))
+            weakref.finalize(self, hook.remove)
         self._courier: Courier | None = None
         self._group: weakref.ref[dist.ProcessGroup] | None = None
         self._run: Run | None = None
         # This is the checkpoint that was last saved or loaded, with the id of its training.
         self._last: tuple[Key, int] | None = None
-        self._has_loaded = self._is_tidy = False
+        # From a load to the next save, these are its argument and the files that it has found.
+        self._back_to: int | None = None
+        self._seen: Listing | None = None
+        self._may_begin = self._may_spread = False
         # A model may begin with infinite weights, such as masking scores.
-        _, self._infinities = nonfinite_in(self._state)
+        self._nonfinite = first.nonfinite()
 
     def load(self, step: int | None = None) -> int:
-        """Restores the newest complete checkpoint, and returns its step, or 0 if there is none.
+        """Restores the newest checkpoint, and returns its step, or 0 if there is none.
 
-        A rank fetches the files that its site lacks or that are corrupt there. If it passes over
-        newer files, it logs why. Newer and diverged checkpoints move to the subfolder "superseded".
-        The job may have another number of replicas than the one that saved.
+        It moves and deletes no file. A rank fetches the files that its site lacks or that are
+        corrupt there. If it passes over newer files, or goes on without a lost site's, it logs why.
+        The job may have another number of replicas than the one that saved. Without the optimizer
+        in `state`, the model gets the weights that deliver() would have left.
 
         Args:
-            step: goes back to the newest checkpoint of this step or an earlier one.
+            step: goes back to the newest checkpoint of this step or an earlier one. The next save
+                makes that a rollback, and moves newer checkpoints to the subfolder "superseded".
 
         Raises:
             CheckpointError: on all ranks, if the folders have checkpoints but none can be read, or
-                it is of another model. No file has then been moved.
-            ValueError: if the optimizer cannot load its state. The model has the saved weights.
+                it is of another model. The state is then unchanged.
+            ValueError: if the optimizer cannot load its state. The state is then unchanged.
             PeerError: if a rank is lost.
         """
         last = None if step is None else _count("step", step, 0)
-        courier = self._connected()
-        courier.wait()
-        sites, reached = courier.sites, 0
-        recovery = Recovery(sites, last)
+        courier, state = self._connected(), State(self._given)
+        courier.end_run()
+        self._run, recovery = None, Recovery(courier.sites, last)
         if (key := recovery.key) is None:
-            reached = self._load_of_guide(sites.channel, last)
+            reached = load_of_guide(courier.sites, state, last)
         else:
-            self._restore(sites.channel, self._read(recovery, sites.channel))
-            recovery.finish()
-            courier.spread()
-            reached = key[1]
-        self._last = key and (key, self._training_id)
-        self._run, self._has_loaded, self._is_tidy = None, True, True
+            reached = load_checkpoint(courier.sites, state, recovery)
+        self._last, self._back_to = key and (key, self._training_id), last
+        self._seen = {seen: set() for listing in recovery.found.values() for seen in listing}
+        self._may_begin, self._may_spread = True, bool(key) and not recovery.present
+        _loaded.update([*state.modules.values(), *state.optimizers.values()])
+        for kind, count in state.nonfinite().items():
+            self._nonfinite[kind] = max(count, self._nonfinite.get(kind, 0))
+        if key and self._may_spread and last is None:
+            courier.spread(key)
         return reached
 
     def save(self, step: int) -> None:
@@ -185,17 +216,19 @@ class Checkpoints:
         on beside the training, and do not change its results.
 
         Raises:
-            CheckpointError: on all ranks. If weights are NaN, newly infinite or differ between the
-                replicas, a value cannot be stored, or the folder has checkpoints and load() was
-                not called, nothing is saved. If a rank could not write a file of an earlier save,
-                this save still goes on.
+            CheckpointError: on all ranks. Nothing is saved if weights or buffers have become NaN
+                or infinite, weights differ between the replicas, a value cannot be stored, another
+                job saves to the folder, or it has checkpoints and load() was not called. If a rank
+                could not write a file of an earlier save, this save still goes on.
             PeerError: if a rank is lost.
         """
-        step, courier = _count("step", step, 0), self._connected()
-        courier.wait_for_writes()
-        sites, channel = courier.sites, courier.sites.channel
-        snapshot, own, error = self._intent(step)
-        every = channel.gather(own)
+        step = _count("step", step, 0)
+        with self._reporting():
+            courier = self._connected()
+            courier.wait_for_writes()
+            sites, channel = courier.sites, courier.sites.channel
+            snapshot, own, error = self._intent(step, channel)
+            every = channel.gather(own)
         expect_none((each.refusal for each in every), error)
         expect_none(_difference(each, every) for each in every)
         if self._run is None or (self._last is not None and step <= self._last[0][1]):
@@ -203,41 +236,77 @@ class Checkpoints:
         assert snapshot is not None
         shared = shared_files([each.sizes for each in every], sites.of_rank)
         key = self._run.number, step, self._run.id, channel.size + len(shared)
-        courier.save(self._run, key, snapshot.parts(shared, sites.of_rank, channel.rank))
-        self._last, self._has_loaded, self._is_tidy = (key, self._training_id), True, False
+        places = [each.place for each in every]
+        courier.save(self._run, key, snapshot.parts(shared, sites.of_rank, places, channel.rank))
+        self._last, self._back_to, self._seen = (key, self._training_id), None, None
+        self._may_begin = self._may_spread = True
         del self._failures[: len(own.failures)]
+        _unconfirmed[self._folder.path] = key, self._failures, not self._is_elastic
         expect_none("; ".join(each.failures) for each in every)
 
     def wait(self) -> None:
         """Returns once the last checkpoint is on the disks of all sites. A process that exits
-        normally waits for that too, but only logs a failure.
+        normally waits for that too, and ends with status 1 if the save is lost.
 
         Raises:
             CheckpointError: on all ranks, if one could not write a file.
             PeerError: if a rank is lost.
         """
+        _unconfirmed.pop(self._folder.path, None)
         courier = self._connected()
-        courier.spread()  # A change of ranks may have cut the copies short.
+        # A change of ranks may have cut the copies short.
+        lasts = courier.sites.channel.gather(self._parent if self._may_spread else None)
+        if key := _latest(lasts):
+            courier.spread(key)
         courier.wait()
         failures, self._failures[:] = "; ".join(self._failures), []
         expect_none(courier.sites.channel.gather(failures))
 
+    def whole_steps(self) -> dict[int, int | None]:
+        """Returns the newest step that each site holds whole, or None, by the site's first rank.
+        Every rank calls it. It does not wait for the copies, and reads only the files' names."""
+        sites, folder = self._connected().sites, self._folder
+        own = together(sites.channel, lambda: (folder.listing(), folder.records()))
+        listings, records = zip(*sites.channel.gather(own))
+        return sites.whole_steps(sites.merged(listings), [*chain(*records)])
+
+    @contextmanager
+    def _reporting(self) -> Iterator[None]:
+        """A script that has caught a PeerError knows of the loss, and chooses its own status."""
+        try:
+            yield
+        except PeerError:
+            _unconfirmed.pop(self._folder.path, None)
+            raise
+
     @property
     def _training_id(self) -> int:
-        return self._state.leader._training.lineage.training
+        return 0 if self._leader is None else self._leader._training.lineage.training
+
+    @property
+    def _parent(self) -> Key | None:
+        return self._last[0] if self._last and self._last[1] == self._training_id else None
+
+    @property
+    def _is_elastic(self) -> bool:
+        return self._leader is not None and self._leader._replica.regrouped
 
     def _connected(self) -> Courier:
         """Collective after a change of ranks. Returns the courier of the present ones."""
-        replica, group = self._state.leader._replica, self._given_group
-        is_standalone = link_of(replica.replicas.group) is not None
-        if is_standalone or (replica.regrouped and not replica.parts.groups):
-            group = replica.replicas.group
+        group = self._given_group
+        if self._leader is None:
+            standalone.ensure_default_group(HOST, TIMEOUT)
+        else:
+            replica = self._leader._replica
+            is_standalone = link_of(replica.replicas.group) is not None
+            if is_standalone or (replica.regrouped and not replica.parts.groups):
+                group = replica.replicas.group
         group = group or dist.group.WORLD
         if self._courier is None or self._group is None or self._group() is not group:
             if self._courier is not None:
                 self._courier.close("the ranks have changed")
-            self._courier, self._run, self._is_tidy = None, None, False
-            channel = SideChannel(group, self._state.device)
+            self._courier = self._run = None
+            channel = SideChannel(group, State(self._given).device)
             self._courier = Courier(
                 Sites(channel, self._folder, self._throttle), self._keep, self._failures
             )
@@ -245,104 +314,80 @@ class Checkpoints:
             _couriers.add(self._courier)
         return self._courier
 
-    def _intent(self, step: int) -> tuple[Snapshot | None, _Intent, Exception | None]:
-        state, last = self._state, self._last
-        parent = last[0] if last and last[1] == self._training_id else None
-        nonce = secrets.randbits(32)
-        own = _Intent(
-            step, None, [*self._failures], parent, self._has_loaded, {}, [], {}, {}, nonce
-        )
+    def _intent(
+        self, step: int, channel: SideChannel
+    ) -> tuple[Snapshot | None, _Intent, Exception | None]:
+        own = _Intent(step, None, [*self._failures], self._parent, False, [], {}, {})
         try:
+            state = State(self._given)
             # The optimizers come first, since they may communicate.
             values = {name: state.value_of(name) for name in {**state.optimizers, **state.entries}}
-            with_nans, infinities = nonfinite_in(state)
-            if with_nans:
-                raise CheckpointError(f"the weights of {listed(with_nans)} have NaNs")
-            if infinities > self._infinities:
-                raise CheckpointError("weights have become infinite")
-            snapshot = Snapshot(state, values)
-            own = own._replace(listing=self._folder.listing(), history=self._folder.history())
+            counts = state.nonfinite()
+            if new := [each for each, n in counts.items() if n > self._nonfinite.get(each, 0)]:
+                what = new[0][1]
+                raise CheckpointError(
+                    f"{listed([n for n, kind in new if kind == what])} got {what}"
+                )
+            if self._run is not None:
+                self._expect_no_rival(self._run.record)
+            snapshot, place = Snapshot(state, values), state.place(channel.rank, channel.size)
         except PeerError:
             raise
         except Exception as error:  # The other ranks must learn of every error.
             refusal = f"step {step} is not saved, because {without_prefix(error) or repr(error)}"
             return None, own._replace(refusal=refusal), error
+        objects = *state.modules.values(), *state.optimizers.values()
+        may_begin = self._may_begin or any(each in _loaded for each in objects)
+        own = own._replace(may_begin=may_begin, place=place)
         return snapshot, own._replace(sizes=snapshot.sizes, weights=snapshot.weights), None
 
+    def _expect_no_rival(self, record: str, seen: Listing | None = None) -> None:
+        folder = self._folder
+        if rival := _core.rival_run(folder.listing(), folder.records(), record, seen):
+            run = "run-{}-{}".format(*rival)
+            raise CheckpointError(f"another job ({run}) saves to {folder.path}; give each its own")
+
     def _begin_run(self, sites: Sites, every: list[_Intent]) -> Run:
-        held, folder = sites.merged([each.listing for each in every]), self._folder
-        number = 1 + max((key[0] for listing in held.values() for key in listing), default=0)
-        parents = [each.parent for each in every if each.parent]
-        parent = max(parents, key=lambda key: (key[1], key), default=None)
-        complete = _core.checkpoints_to_try(held)
-        if complete and not any(each.has_loaded for each in every):
+        """Collective. Records the run in all folders, which bars every earlier job from them."""
+        folder, channel, step = self._folder, sites.channel, every[0].step
+        own = together(channel, lambda: (folder.listing(), folder.records()))
+        gathered = channel.gather((*own, self._back_to, secrets.randbits(32)))
+        listings, names, backs, (nonce, *_) = zip(*gathered)
+        held, records = sites.merged(listings), [*{*chain(*names)}]
+        parent = _latest(each.parent for each in every)
+        back_to = next((b for b, each in zip(backs, every) if each.parent == parent), None)
+        if parent is not None and step < parent[1]:
+            parent, back_to = (parent[0], step, *parent[2:]), step
+        complete = _core.checkpoints_to_try(held, records)
+        if complete and not any(each.may_begin for each in every):
             raise CheckpointError(
                 f"scape: {folder.path} has a checkpoint of step {complete[0][1]}, which this run "
                 "does not continue; call load() first, or save to another folder"
             )
-        if complete and not self._is_tidy:
-            histories = [each.history for each in every]
-            set_aside(sites, held, histories, parent or (number, 0, every[0].nonce, 1))
-        here = held[sites.own]
-        if sites.is_first:
-            folder.remove_drafts(but_of=sites.channel.name)
-            if parent is not None:
-                folder.note_resumed(parent)
-        left = folder.listing()
-        if not any(is_complete(left, key) for key in left):
-            folder.touch(folder.path / FIRST_SAVE)
-        return Run(number, every[0].nonce, here, parent)
+        number, record = _core.next_run(held, records, nonce, parent, back_to)
+        # Ranks that have joined a running job have loaded long before, while that job saved.
+        together(
+            channel, lambda: self._expect_no_rival(record, None if self._is_elastic else self._seen)
+        )
 
-    def _read(self, recovery: Recovery, channel: SideChannel) -> dict[str, Any]:
-        """Collective. Fetches the files that this rank needs, and returns its entries' values."""
-        assert recovery.key is not None
-        state, parts = self._state, recovery.key[3]
-        saved, first = SavedCheckpoint(self._folder, recovery.key), min(channel.rank, parts - 1)
-        recovery.fetch([first])
-        header = together(channel, lambda: saved.header(first))
-        is_same = header["ranks"] == channel.size and tuple(header["place"]) == state.place()
-        if not (is_same := all(channel.gather(is_same))) and channel.rank == 0:
-            announce(f"resharding the checkpoint of {header['ranks']} ranks for {channel.size}")
-        recovery.fetch(saved.parts_of(first) if is_same else range(parts))
+        def claim() -> None:
+            folder.add_records([*records, record])
+            self._expect_no_rival(record)
+            folder.remove_drafts(but_of=channel.name)
+            if parent is None and not complete:
+                folder.touch(folder.path / FIRST_SAVE)
+            else:
+                folder.remove([folder.path / FIRST_SAVE])
 
-        def values() -> dict[str, Any]:
-            if is_same:
-                return saved.values(state, [first])
-            own = saved.counterpart(state, channel.rank)
-            return saved.values(state, [*dict.fromkeys([own, *range(header["ranks"])])])
+        together(channel, lambda: claim() if sites.is_first else None)
+        if foreign := _core.foreign_checkpoints(held, sites.own, records, record):
+            steps, place = ", ".join(str(key[1]) for key in foreign), folder.path / SUPERSEDED
+            warn(sites, f"this run does not continue steps {steps}, which will move to {place}")
+        return Run(number, nonce, record, [*records, record])
 
-        return together(channel, values)
 
-    def _load_of_guide(self, channel: SideChannel, last: int | None) -> int:
-        found = together(channel, lambda: migrations.newest_of_guide(self._folder, last))
-        every = channel.gather(found)
-        newest = max(filter(None, every), default=None)
-        if newest is None:
-            return 0
-        lacking = f"its folder lacks '{newest[1]}' of step {newest[0]}; copy it from another site"
-        expect_none(lacking if each != newest else None for each in every)
-        how = self._folder, newest[1], self._state
-        self._restore(channel, together(channel, lambda: migrations.values_of_guide(*how)))
-        return newest[0]
-
-    def _restore(self, channel: SideChannel, values: Mapping[str, Any]) -> None:
-        """Collective. The optimizers follow the model, whose rank-local tensors they hold, and
-        precede the schedulers."""
-        state = self._state
-
-        def restore(names: list[str]) -> None:
-            for name in names:
-                state.restore(name, values[name])
-
-        together(channel, lambda: state.expect_fit(values))
-        together(channel, lambda: restore([*state.modules]))
-        restore([*state.optimizers])
-        others = [n for n in state.entries if n not in state.modules and n not in state.optimizers]
-        together(channel, lambda: restore(others))
-        _, self._infinities = nonfinite_in(state)
-        for optimizer in state.optimizers.values():
-            if optimizer._training.leader is None:
-                deliver_after_load(optimizer)
+def _latest(keys: Iterable[Key | None]) -> Key | None:
+    return max(filter(None, keys), key=lambda key: (key[1], key), default=None)
 
 
 def _difference(own: _Intent, every: list[_Intent]) -> str | None:

@@ -1,14 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
 """The background work of a save: writing, copying to the other sites, and pruning.
 
-Each save queues one round on all ranks. A round copies the newest complete checkpoint, so on a
-slow link the copies skip some saves, and no save waits for them.
+One thread per rank runs rounds until every save is served. A round copies the newest complete
+checkpoint, so on a slow link the copies skip some saves, and no save waits for them.
 """
 
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Collection
+import threading
+from collections.abc import Collection
 from concurrent import futures
 from contextlib import suppress
 from functools import partial
@@ -16,24 +17,24 @@ from typing import Any, NamedTuple
 
 from .. import _core
 from .._comm.lifeline import PeerError
-from .._comm.notices import log
+from .._comm.notices import announce, log
 from .._comm.side_channel import BACKGROUND, in_background
 from .folder import FIRST_SAVE, CheckpointError, Key, Listing, Part, is_complete, serialize
 from .sites import BySite, Sites, Unwritten
 
 
 class Run(NamedTuple):
-    """A run lasts from a load, or a first save, until the ranks change.
+    """A run lasts from its first save until the next load, or until the ranks change or go back.
 
     Attributes:
-        seen: the files that this rank's folder had when the run began.
-        parent: the checkpoint that the run continues, if any.
+        record: its file's name in the subfolder of runs.
+        records: that name, and those of all earlier runs.
     """
 
     number: int
     id: int
-    seen: Listing
-    parent: Key | None
+    record: str
+    records: list[str]
 
 
 def _union(first: Listing, second: Listing) -> Listing:
@@ -46,21 +47,32 @@ class Courier:
 
     def __init__(self, sites: Sites, keep: int, failures: list[str]) -> None:
         self.sites, self._keep, self._failures = sites, keep, failures
-        self._busy: list[Key] = []  # These are being written or copied, or are about to be.
+        self._run: Run | None = None
+        self._last: Key | None = None
+        # These are the checkpoint that this rank is writing, and the last that it has written.
+        self._writing: Key | None = None
+        self._written: Key | None = None
         self._unwritten: dict[Key, dict[int, bytes]] = {}  # These are of the last save alone.
         self._writes: list[futures.Future[None]] = []
-        self._rounds: list[futures.Future[None]] = []
+        self._worker: futures.Future[None] | None = None
+        # All ranks make the same requests. One is ready once this rank's files are written.
+        self._lock, self._requested, self._ready, self._served = threading.Lock(), 0, 0, 0
 
     def save(self, run: Run, key: Key, parts: dict[int, Part]) -> None:
         """Writes this rank's `parts`, and then empties that dict."""
-        self._busy.append(key)
-        self._unwritten = {}
+        self._run, self._last, self._writing, self._unwritten = run, key, key, {}
         self._writes = [in_background(partial(self._write, key, parts))]
-        self._queue(partial(self._round, run, self._writes))
+        self._request()
 
-    def spread(self) -> None:
-        """Completes the newest checkpoint at all sites, and deletes nothing."""
-        self._queue(partial(self._round, None, []))
+    def spread(self, key: Key) -> None:
+        """Completes a checkpoint at all sites. Without a run, it deletes nothing."""
+        self.wait_for_writes()
+        self._last, self._ready = key, self._ready + 1
+        self._request()
+
+    def end_run(self) -> None:
+        self.wait()
+        self._run = self._last = self._written = None
 
     def wait_for_writes(self) -> None:
         for write in self._writes:
@@ -71,8 +83,8 @@ class Courier:
         self.sites.throttle.is_awaited = True
         try:
             self.wait_for_writes()
-            for last in self._rounds:
-                last.result()
+            if self._worker is not None:
+                self._worker.result()
         finally:
             self.sites.throttle.is_awaited = False
 
@@ -81,26 +93,34 @@ class Courier:
         with suppress(PeerError, CheckpointError):
             self.wait()
 
-    def _queue(self, work: Callable[[], None]) -> None:
-        def run(before: list[futures.Future[None]]) -> None:
-            try:
-                while before:
-                    before.pop().result()
+    def _request(self) -> None:
+        with self._lock:
+            is_idle = self._served == self._requested
+            self._requested += 1
+            if is_idle:
                 self.sites.throttle.is_busy = True
-                work()
-            except Exception as error:
-                self.sites.channel.close(str(error))
-                raise
-            finally:
-                self.sites.throttle.is_busy = False
+                self._worker = in_background(self._serve)
 
-        self._rounds = [in_background(partial(run, [*self._rounds]))]
+    def _serve(self) -> None:
+        try:
+            while True:
+                served = self._round()
+                with self._lock:
+                    self._served = min(served, self._requested)
+                    if self._served == self._requested:
+                        self.sites.throttle.is_busy = False
+                        return
+        except Exception as error:
+            self.sites.throttle.is_busy = False
+            self.sites.channel.close(str(error))
+            raise
 
     def _write(self, key: Key, parts: dict[int, Part]) -> None:
         try:
             for part in sorted(parts):  # The rank's own file is first, as no other has it.
                 self.sites.folder.write(key, part, parts[part], self.sites.writer)
                 del parts[part]
+            self._written = key
         except CheckpointError as error:
             self._note_failure(error)
             contents = {}
@@ -110,42 +130,57 @@ class Courier:
             self._unwritten = {key: contents}
         finally:
             parts.clear()
+            self._writing, self._ready = None, self._ready + 1
+            self.sites.news.set()
 
     def _note_failure(self, error: CheckpointError) -> None:
         log.error("scape, rank %d: %s", self.sites.channel.rank, error)
         self._failures.append(str(error))
 
-    def _round(self, run: Run | None, writes: list[futures.Future[None]]) -> None:
-        held = self._tidy_during(writes, run)
-        if run is not None:
-            self._busy.pop(0)
+    def _round(self) -> int:
+        """Collective. Returns how many of the requests are served."""
+        held, served, lasts = self._tidy_during(self._writes)
         sites, own = self.sites, self._unwritten
         every = sites.channel.gather({key: set(files) for key, files in own.items()}, BACKGROUND)
         known = sites.merged([*map(_union, (held[site] for site in sites.of_rank), every)])
-        if not (order := _core.checkpoints_to_try(known)):
-            return
-        key, whole = order[0], dict.fromkeys(held, range(order[0][3]))
+        newest = max(filter(None, lasts))
+        complete = _core.checkpoints_to_try(known, [])
+        ours = [key for key in complete if (key[0], key[2]) == (newest[0], newest[2])]
+        if not (ours := [key for key in ours if key <= newest]):
+            return served
+        key, whole = max(ours), dict.fromkeys(held, range(max(ours)[3]))
         holders = {part: rank for rank, each in enumerate(every) for part in each.get(key, ())}
         unwritten = Unwritten(holders, own.get(key, {}))
         copies = sites.start_copies(key, held, whole, self._note_failure, unwritten)
         if copies is not None:
-            self._tidy_during(copies, run, [key])
+            held, *_ = self._tidy_during(copies, key)
             for copy in copies:
                 copy.result()
+            if sites.is_first and is_complete(held[sites.own], key):
+                announce(f"{sites.folder.path} holds step {key[1]} whole")
+        return served
 
     def _tidy_during(
-        self, work: Collection[futures.Future[Any]], run: Run | None, copied: Collection[Key] = ()
-    ) -> BySite:
-        """Collective. Prunes until all ranks' `work` has ended, and returns the files by then."""
+        self, work: Collection[futures.Future[Any]], copied: Key | None = None
+    ) -> tuple[BySite, int, tuple[Key | None, ...]]:
+        """Collective. Prunes until all ranks' `work` has ended. Returns the files by then, the
+        count of requests that are ready on all ranks, and each rank's last checkpoint."""
         sites, folder = self.sites, self.sites.folder
-        for reports in sites.meet(work, lambda: (folder.listing(), [*self._busy])):
-            held = sites.merged([listing for listing, _ in reports])
-            here = held[sites.own]
-            if sites.is_first and any(is_complete(here, key) for key in here):
-                folder.remove([folder.path / FIRST_SAVE])
+
+        def report() -> tuple[Any, ...]:
+            # The listing comes last, so that it has all files of a write that has ended.
+            return self._ready, self._last, [self._writing, self._written], folder.listing()
+
+        for reports in sites.meet(work, report):
+            ready, lasts, in_use, listings = zip(*reports)
+            held, run = sites.merged(listings), self._run
             if sites.is_first and run is not None:
-                busy = [*{*copied, *(key for _, keys in reports for key in keys)}]
-                how = run.number, run.id, self._keep - 1, run.seen, run.parent, busy
-                for key in _core.checkpoints_to_delete(held, sites.own, *how):
+                if _core.checkpoints_to_try(held, []):
+                    folder.remove([folder.path / FIRST_SAVE])
+                how, here = (held, sites.own, run.records, run.record), held[sites.own]
+                needed = {copied, *(key for keys in in_use for key in keys)}
+                for key in _core.checkpoints_to_set_aside(*how):
+                    folder.set_aside(key, here[key])
+                for key in _core.checkpoints_to_delete(*how, self._keep - 1, [*needed - {None}]):
                     folder.remove(folder.file(key, part) for part in here[key])
-        return held
+        return held, min(ready), lasts

@@ -13,20 +13,18 @@ import json
 import threading
 import zlib
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from .. import _core
 from .._comm import standalone
 from .._comm.lifeline import PeerError
-from .._comm.notices import log
 from .._comm.pages import host_copies
 from .._comm.transport import HOST
 from .._model.matrices import Layer, SavedLayer
@@ -39,78 +37,48 @@ from .._state.saved_turns import DEFERRED, unpack_deferred
 from .._state.stored import Stored
 from .._torch.internals import plain_name
 from ..optimizer import SparseAdamS, SparseAdamW
-from .folder import CheckpointError, Folder, Key, first_missing
+from .folder import CheckpointError
 from .saved import SavedCheckpoint
-from .shards import Shard, fill
+from .shards import Shard, assembled
 
 _OPTIMIZERS = {"adamw": SparseAdamW, "adams": SparseAdamS}
-_TIMEOUT = timedelta(hours=1)
+TIMEOUT = timedelta(hours=1)
 
 
-def newest_intact(folder: Folder, step: int | None) -> Key:
-    """Returns the newest checkpoint, or that of `step`, that the folder holds whole."""
-    listing, reasons = folder.listing(), []
-    complete = _core.checkpoints_to_try({0: listing})
-    for key in sorted(listing, reverse=True):
-        if step not in (None, key[1]):
-            continue
-        if key not in complete:
-            reasons.append(f"{first_missing([listing], key)} is missing")
-        elif fault := _first_fault(folder, key):
-            reasons.append(fault)
-        else:
-            if reasons:
-                log.warning("scape: exporting step %d, because %s", key[1], "; ".join(reasons))
-            return key
-    if not listing:
-        raise CheckpointError(f"scape: {folder.path} has no files of scape.Checkpoints")
-    which = "no checkpoint" if step is None else f"no checkpoint of step {step}"
-    raise CheckpointError("; ".join([f"scape: {folder.path} has {which} that is whole", *reasons]))
-
-
-def _first_fault(folder: Folder, key: Key) -> str | None:
-    with ThreadPoolExecutor() as threads:
-        return next(filter(None, threads.map(partial(folder.fault_of, key), range(key[3]))), None)
-
-
-def final_weights(saved: SavedCheckpoint, name: str | None) -> dict[str, torch.Tensor]:
-    """Returns the state_dict of the module `name`, or of the first one, with whole tensors. Its
-    rank-local tensors are those of the first replica."""
-    ranks, modules = range(saved.header(0)["ranks"]), saved.header(0)["modules"]
-    if (name := name or next(iter(modules), "")) not in modules:
-        raise CheckpointError(f"scape: the checkpoint has no module {name!r}, only {modules}")
-    standalone.ensure_default_group(HOST, _TIMEOUT)
+def final_weights(saved: SavedCheckpoint, name: str) -> dict[str, torch.Tensor]:
+    """Returns the state_dict of the module `name`, with whole tensors. Its rank-local tensors are
+    those of the first replica, and tied ones are one object."""
+    deliver(
+        saved, {each for rank in saved.ranks for each in saved.header(rank)["optimizers"]}, [name]
+    )
+    places = {rank: saved.header(rank)["place"] for rank in saved.ranks}
+    first = {partition: number for partition, number, _ in sorted(places.values(), reverse=True)}
     copies: dict[str, list[Any]] = defaultdict(list)
-    for optimizer in {name: 0 for rank in ranks for name in saved.header(rank)["optimizers"]}:
-        for key, value in _delivered(saved, optimizer, name):
-            copies[key].append(value)
-    trained = {*copies}
-    for rank in (rank for rank in ranks if saved.header(rank)["place"][1] == 0):
+    boxes, ties = defaultdict(list), {}
+    for rank, (partition, number, _) in sorted(places.items(), key=lambda pair: pair[1][1]):
+        ties.update(saved.header(rank)["ties"].get(name, {}))
         for key, value in saved.mapped(rank, name).items():
-            if key not in trained and isinstance(value, (torch.Tensor, Shard)):
-                copies[key].append(value)
-    weights, taken = {}, set[int]()
-    for key in [*copies]:
-        whole = _whole(key, copies.pop(key))
-        # The delivered weights are copies already, but the entries of tied ones share that copy.
-        is_own = key in trained and whole.is_contiguous() and whole.data_ptr() not in taken
-        whole = whole if is_own else whole.clone(memory_format=torch.contiguous_format)
-        taken.add(whole.data_ptr())
-        weights[plain_name(key)] = whole
-    return weights
+            delivered = saved.delivered[rank].get(f"{name}.{key}")
+            if isinstance(value, Shard):
+                copies[key].append(value if delivered is None else replace(value, values=delivered))
+                if number == first[partition]:
+                    boxes[key, str(value.offsets)].append(copies[key][-1].values)
+            elif isinstance(value, torch.Tensor) and number == first[partition]:
+                copies[key].append(value if delivered is None else delivered)
+    for (key, _), every in boxes.items():  # Pipeline stages that look alike share their boxes.
+        _expect_equal(key, every)
+    weights: dict[str, torch.Tensor] = {}
+    for key, every in copies.items():
+        weights[key] = weights[ties[key]] if ties.get(key) in weights else _whole(key, every)
+    return {plain_name(key): each for key, each in weights.items()}
 
 
 def _whole(key: str, copies: list[Any]) -> torch.Tensor:
     first = copies[0]
     if isinstance(first, Shard):
-        whole = first.values.new_empty(first.shape)
-        # Pipeline stages that look alike would have several shards at one offset.
-        for shard in copies:
-            _expect_equal(key, [s.values for s in copies if s.offsets == shard.offsets])
-        fill({key: whole}, {key: copies})
-        return whole
+        return assembled(key, first.values.new_empty(first.shape), copies)
     _expect_equal(key, copies)
-    return first
+    return first.detach().contiguous()
 
 
 def _expect_equal(key: str, copies: list[torch.Tensor]) -> None:
@@ -122,30 +90,28 @@ def _expect_equal(key: str, copies: list[torch.Tensor]) -> None:
         )
 
 
-def _delivered(saved: SavedCheckpoint, optimizer: str, module: str) -> Iterator[tuple[str, Any]]:
-    """Yields the entries of `module` that an optimizer trains, from each model partition."""
-    every = range(saved.header(0)["ranks"])
-    ranks = [rank for rank in every if optimizer in saved.header(rank)["optimizers"]]
-    parts = saved.optimizer_parts(ranks, optimizer)
-    for rank in ranks:
-        (replica,) = replicas_in(saved.optimizer_parts([rank], optimizer))
-        if replica.number != 0:
-            continue
-        if not (replicas := all_replicas(parts, replica.part)):
-            raise CheckpointError("scape: pipeline stages that look alike need pipeline_group")
-        header, values = saved.header(rank)["optimizers"][optimizer], saved.mapped(rank, module)
-        for b, described in enumerate(header["sets"]):
-            names = [[key for owner, key in keys if owner == module] for *_, keys in described]
-            if not any(names):
-                continue
-            weights = host_copies(
-                [_weight(saved, rank, name, keys) for name, *_, keys in described]
-            )
-            _deliver(header, b, weights, _parts_of_set(parts, replicas, b, weights))
-            for keys, weight in zip(names, weights):
-                for key in keys:
-                    old, new = values[key], weight
-                    yield key, old._replace(values=new) if isinstance(old, Shard) else new
+def deliver(saved: SavedCheckpoint, optimizers: Iterable[str], modules: Collection[str]) -> None:
+    """Fills `saved.delivered` with the entries of `modules` that these optimizers train. If ranks
+    are lost, so is their part of the update, and the weights stay as they were saved."""
+    for optimizer in () if saved.present else sorted(optimizers):
+        ranks = [rank for rank in saved.ranks if optimizer in saved.header(rank)["optimizers"]]
+        parts = saved.optimizer_parts(ranks, optimizer)
+        keys = {rank: replicas_in(saved.optimizer_parts([rank], optimizer))[0] for rank in ranks}
+        for rank, replica in (pair for pair in keys.items() if pair[1].number == 0):
+            if not (replicas := all_replicas(parts, replica.part)):
+                raise CheckpointError("scape: pipeline stages that look alike need pipeline_group")
+            header = saved.header(rank)["optimizers"][optimizer]
+            for b, described in enumerate(header["sets"]):
+                paths = [
+                    [f"{m}.{key}" for m, key in each if m in modules] for *_, each in described
+                ]
+                if not any(paths):
+                    continue
+                weights = host_copies([_weight(saved, rank, n, each) for n, *_, each in described])
+                _deliver(header, b, weights, _parts_of_set(parts, replicas, b, weights))
+                found = {path: weight for each, weight in zip(paths, weights) for path in each}
+                for other in (r for r in ranks if keys[r].part == replica.part):
+                    saved.delivered[other].update(found)
 
 
 def _weight(saved: SavedCheckpoint, rank: int, name: str, keys: list[list[str]]) -> torch.Tensor:
@@ -160,7 +126,7 @@ def _parts_of_set(parts: Parts, replicas: list[str], b: int, weights: list[torch
     found: Parts = {"ranks": torch.tensor(len(replicas))}
     for number, rank in enumerate(replicas):
         notes = read_notes(parts[f"{rank}-notes"])
-        for key in notes.keys() & {"buckets", "in_flight", "cancelled"}:
+        for key in notes.keys() & {"buckets", "in_flight", "cancelled", "edited"}:
             notes[key] = notes[key][b : b + 1]
         for key in "untrained", "rank_local":
             notes.pop(key, None)
@@ -198,7 +164,7 @@ def _deliver(header: dict[str, Any], b: int, weights: list[torch.Tensor], parts:
             model.append(SavedLayer(torch.nn.Parameter(weight.data), Layer[layer]))
             groups[group]["params"].append(model[-1].weight)
             groups[group]["param_names"].append(name)
-        ranks = standalone.connect(store, rank, size, HOST, _TIMEOUT, address="127.0.0.1")
+        ranks = standalone.connect(store, rank, size, HOST, TIMEOUT, address="127.0.0.1")
         try:
             used = [group for group in groups if group["params"]]
             optimizer = _OPTIMIZERS[header["rule"]](

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import re
@@ -16,15 +17,14 @@ from typing import Any, BinaryIO, NamedTuple
 import torch
 
 from .._comm.lifeline import PeerError
+from .migrations import upgraded_header
 
-FORMAT = 1
+FORMAT = 2
 MOST_PARTS = 1 << 20
 SUPERSEDED = "superseded"
-# This subfolder has an empty file for each checkpoint that the site has continued. They show which
-# checkpoints of a returning site are predecessors, after this site has pruned its own.
-RESUMED = "resumed"
-# This empty file exists until the folder has held a complete checkpoint. It tells an interrupted
-# first save, after which training starts anew, from a checkpoint that has lost files.
+RUNS = "runs"  # This subfolder has an empty file for each run, whose name says what it continues.
+# This empty file exists until the sites have completed a checkpoint. It tells an interrupted first
+# save, after which training starts anew, from a checkpoint that has lost files.
 FIRST_SAVE = "first-save-in-progress"
 _NAME = re.compile(r"run-(\d{1,15})-(\d{1,10})\.step-(\d{1,18})\.part-(\d{1,7})-of-(\d{1,7})\.pt")
 _TEMPORARY = ".scape-"
@@ -60,6 +60,18 @@ def first_missing(listings: Iterable[Listing], key: Key) -> str:
     return file_name(key, next(part for part in range(key[3]) if part not in held))
 
 
+def sync(path: Path) -> None:
+    """Makes a file or a folder durable. Some file systems cannot sync a folder, and need not."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno != errno.EINVAL or not path.is_dir():
+            raise
+    finally:
+        os.close(descriptor)
+
+
 def serialize(key: Key, part: int, content: Part, file: BinaryIO) -> None:
     header = json.dumps({"format": FORMAT, "name": file_name(key, part), **content.header})
     torch.save((header, content.tensors), file)
@@ -67,7 +79,7 @@ def serialize(key: Key, part: int, content: Part, file: BinaryIO) -> None:
 
 def _read(path: Path) -> Part:
     header, tensors = torch.load(path, "cpu", weights_only=True, mmap=True)
-    return Part(json.loads(header), tensors)
+    return Part(upgraded_header(json.loads(header)), tensors)
 
 
 def _fault_of(path: Path, key: Key, part: int) -> str | None:
@@ -75,9 +87,12 @@ def _fault_of(path: Path, key: Key, part: int) -> str | None:
         with zipfile.ZipFile(path) as archive:
             if archive.testzip() is not None:
                 return "a checksum does not match"
-        if _read(path).header["name"] != file_name(key, part):
-            return "its header has another name"
+        header = _read(path).header
+        if header["name"] != file_name(key, part) or not 0 < header["ranks"] <= key[3]:
+            return "its header does not match its name"
     except Exception as error:  # Corrupt bytes can raise any error in zipfile and in torch.
+        if isinstance(error, MemoryError) or os.strerror(errno.ENOMEM) in str(error):
+            raise CheckpointError(f"there is too little memory to map {path}: {error}") from error
         return str(error).partition("\n")[0] or type(error).__name__
     return None
 
@@ -117,7 +132,7 @@ class Folder:
     def read(self, key: Key, part: int) -> Part:
         """Opens a file that fault_of() has accepted."""
         content = _read(path := self.file(key, part))
-        if (number := content.header["format"]) != FORMAT:
+        if (number := content.header["format"]) > FORMAT:
             raise CheckpointError(f"{path} has format {number}, which needs a later scape")
         return content
 
@@ -146,11 +161,7 @@ class Folder:
                 file.flush()
                 os.fsync(file.fileno())
             draft.replace(path)
-            folder = os.open(self.path, os.O_RDONLY)
-            try:
-                os.fsync(folder)
-            finally:
-                os.close(folder)
+            sync(self.path)
         except (OSError, RuntimeError, ValueError) as error:
             with suppress(OSError):
                 draft.unlink()
@@ -179,22 +190,20 @@ class Folder:
         names = (name for name in self.names() if name.startswith(_TEMPORARY))
         self.remove(self.path / n for n in names if not n.startswith(_TEMPORARY + but_of))
 
-    def history(self) -> list[Key]:
-        """Returns the checkpoints that the site has continued."""
-        return [*Folder(self.path / RESUMED).listing()]
+    def records(self) -> list[str]:
+        return Folder(self.path / RUNS).names()
 
-    def note_resumed(self, key: Key) -> None:
-        resumed = Folder(self.path / RESUMED)
-        resumed.touch(resumed.file(key, 0))
+    def add_records(self, names: Iterable[str]) -> None:
+        try:
+            (folder := self.path / RUNS).mkdir(parents=True, exist_ok=True)
+            for name in {*names} - {*self.records()}:
+                (folder / Path(name).name).touch()
+            sync(folder)
+        except OSError as error:
+            raise CheckpointError(f"cannot write to {folder}: {error}") from error
 
-    def set_aside(self, files: Listing, links_only: bool = False) -> None:
-        """Moves files to the subfolder, or with `links_only` also leaves them where they are."""
-        for path in (self.file(key, part) for key, parts in files.items() for part in parts):
-            target = self.path / SUPERSEDED / path.name
-            with suppress(OSError):  # A file that stays is passed over again.
-                target.parent.mkdir(exist_ok=True)
-                if links_only:
-                    os.link(path, target)
-                else:
-                    path.replace(target)
-                    path.unlink()  # Renaming one link to another of the same file does nothing.
+    def set_aside(self, key: Key, parts: Iterable[int]) -> None:
+        for path in (self.file(key, part) for part in parts):
+            with suppress(OSError):  # The next save tries again.
+                (self.path / SUPERSEDED).mkdir(exist_ok=True)
+                path.replace(self.path / SUPERSEDED / path.name)

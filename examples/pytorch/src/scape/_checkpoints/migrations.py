@@ -1,23 +1,62 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Resumes from the files that the guide's script of 0.8.0 wrote: a folder of
-torch.distributed.checkpoint for each step, or one file "checkpoint.pt" for each site."""
+"""Reads what earlier releases wrote: the files of format 1, and those of the guide's script of
+0.8.0, which are a DCP folder for each step, or one file "checkpoint.pt" for each site."""
 
 from __future__ import annotations
 
+import copy
 import io
 import pickle
 import warnings
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed.checkpoint as dcp
 
+from .._comm import plain
 from .._torch import internals
-from .folder import Folder
 from .state import State
 
+if TYPE_CHECKING:
+    from .folder import Folder
+
 _ONE_FILE = "checkpoint.pt"
+
+
+def upgraded_header(header: dict[str, Any]) -> dict[str, Any]:
+    """Adds what a rank's header of format 1 lacks. It does not tell the sizes of its shards, so
+    these count as empty: a load then takes all ranks' files."""
+    if header["format"] != 1 or "place" not in header:
+        return header
+    added: dict[str, Any] = {"generators": {}, "ties": {}, "configs": {}, "node": 1, "sites": 2}
+    added["shards"] = [[*each[:3], [0]] for each in header["shards"]]
+    added["shard_values"] = [each[3] for each in header["shards"]]
+    return {**header, **added, "partitions": header["ranks"] // header["place"][2]}
+
+
+def entry_of_format_1(
+    header: dict[str, Any],
+    name: str | None,
+    stored: Callable[[int], torch.Tensor],
+    shard: Callable[[int], Any],
+    device: torch.device | None,
+) -> Any:
+    """Decodes a tree of plain.py. Equal tensors were stored once, so a script gets copies."""
+
+    class Decoder(plain.Decoder):
+        decode_shard = staticmethod(shard)
+
+        def decode_tensor(self, i: int, was_on_gpu: bool = False) -> Any:
+            if device is None or name in header["optimizers"]:
+                return stored(i)
+            stays = was_on_gpu and name not in header["modules"]
+            return stored(i).to(device if stays else "cpu", copy=True)
+
+    if name is None:
+        return [*map(stored, header["shard_values"])]
+    return Decoder(()).decode(header["state"][name])
 
 
 class _MetadataUnpickler(pickle.Unpickler):
@@ -55,11 +94,10 @@ def newest_of_guide(folder: Folder, last: int | None) -> tuple[int, str] | None:
 
 
 def values_of_guide(folder: Folder, name: str, state: State) -> dict[str, Any]:
-    """Returns what the entries of `state` load. It does not communicate, and changes the tensors of
-    the modules already."""
+    """Returns what the entries of `state` load. It does not communicate."""
     if name == _ONE_FILE:
         return _read_file(folder)
-    values = {entry: state.value_of(entry) for entry in state.entries}
+    values = {entry: copy.deepcopy(state.value_of(entry)) for entry in state.entries}
     reader = _Reader(folder.path / name)
     try:
         with warnings.catch_warnings():

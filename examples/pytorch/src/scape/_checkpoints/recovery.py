@@ -3,17 +3,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 from copy import deepcopy
 from functools import partial
-from typing import TypeVar
+from itertools import chain
+from math import prod
+from typing import Any, TypeVar
 
 from .. import _core
 from .._comm.error_text import without_prefix
 from .._comm.notices import announce, log
 from .._comm.side_channel import SideChannel, in_background
-from .folder import FIRST_SAVE, SUPERSEDED, CheckpointError, Key, Listing, first_missing
-from .sites import BySite, Sites
+from .folder import FIRST_SAVE, CheckpointError, Key, first_missing
+from .saved import SavedCheckpoint
+from .sites import Sites
+
+# A site gives up so many steps rather than restart the moments of a lost site's shards.
+MOST_STEPS_LOST = 100
 
 T = TypeVar("T")
 
@@ -42,129 +48,164 @@ def warn(sites: Sites, text: str) -> None:
         log.warning("scape: %s", text)
 
 
-def _foreign(sites: Sites, held: BySite, histories: Sequence[list[Key]], parent: Key) -> Listing:
-    """Returns this site's checkpoints that may be no predecessors of `parent`."""
-    known = sites.merged([{key: set() for key in history} for history in histories])
-    both = {site: {**known[site], **listing} for site, listing in held.items()}
-    return {k: held[sites.own][k] for k in _core.checkpoints_to_set_aside(both, sites.own, parent)}
-
-
-def set_aside(sites: Sites, held: BySite, histories: Sequence[list[Key]], parent: Key) -> None:
-    """Moves away what a run that continues `parent` must not delete. `histories` has each rank's
-    Folder.history()."""
-    if sites.is_first and (files := _foreign(sites, held, histories, parent)):
-        sites.folder.set_aside(files)
-        steps = ", ".join(str(key[1]) for key in files)
-        place = sites.folder.path / SUPERSEDED
-        warn(sites, f"this run does not continue the checkpoints of steps {steps}, now in {place}")
-
-
 class Recovery:
-    """Finds the newest checkpoint, up to step `last`, of which some site has each file intact. All
-    methods are collective, and raise on all ranks or on none.
+    """Finds the checkpoint to load, up to step `last`. That is the newest of which some site has
+    each file intact. If a site is lost and there is none, or it is far older, it is the newest
+    whose weights remain. All methods are collective, and raise on all ranks or on none.
 
     Attributes:
+        found: the files of each site.
         key: that checkpoint, or None if training starts anew.
+        present: the saved ranks whose files remain, if some are lost.
     """
 
-    def __init__(self, sites: Sites, last: int | None) -> None:
+    def __init__(self, sites: Sites, last: int | None, is_exact: bool = False) -> None:
+        """With `is_exact`, it gives up no step for the sake of a whole checkpoint."""
         self._sites, folder = sites, sites.folder
         own = together(
             sites.channel,
-            lambda: (folder.listing(), folder.history(), FIRST_SAVE in folder.names()),
+            lambda: (folder.listing(), folder.records(), FIRST_SAVE in folder.names()),
         )
-        listings, self._histories, are_new = zip(*sites.channel.gather(own))
-        self._found = sites.merged(listings)
-        self._intact = deepcopy(self._found)
-        self._corrupt: Listing = {}  # These are at this site.
-        faults: list[str] = []
+        listings, records, are_new = zip(*sites.channel.gather(own))
+        self.found, self._records = sites.merged(listings), [*{*chain(*records)}]
+        self._intact, self._is_first_save = deepcopy(self.found), all(are_new)
+        self._faults: list[str] = []
+        self._headers: dict[Key, dict[int, Any]] = {}
         self.key: Key | None = None
-        for key in _core.checkpoints_to_try(self._found, last):
-            faults += self._verify(key)
-            if key in _core.checkpoints_to_try(self._intact):
+        self.present: list[int] | None = None
+        for key in _core.checkpoints_to_try(self.found, self._records, last):
+            self._verify(key)
+            if len(self._held(key)) == key[3]:
                 self.key = key
                 break
+        self._consider_going_alone(last, is_exact)
         if self.key is None:
             has_lost_files = any(each and not is_new for each, is_new in zip(listings, are_new))
-            self._expect_nothing_lost(faults, has_lost_files, last)
-        elif sites.is_first and self.key not in self._found[sites.own]:
+            self._expect_nothing_lost(has_lost_files, last)
+        elif sites.is_first and self.key not in self.found[sites.own]:
             announce(f"{folder.path} lacks step {self.key[1]}, which is fetched from another site")
-        self._explain(faults, last)
+        self._explain(last)
+
+    def opened(self) -> SavedCheckpoint:
+        assert self.key is not None
+        return SavedCheckpoint(self._sites.folder, self.key, self.present)
+
+    def header(self, rank: int) -> dict[str, Any] | None:
+        """Returns the main entries of a saved rank's header, before any file is fetched."""
+        assert self.key is not None
+        return self._headers[self.key].get(rank)
 
     def fetch(self, parts: Collection[int]) -> None:
-        """Makes sure that this rank's folder has these files of the checkpoint."""
+        """Gives this rank's folder those of these files that some site has, and replaces the
+        corrupt ones."""
         sites, failures = self._sites, []
-        assert (key := self.key) is not None
-        wanted = sites.merged(sites.channel.gather({key: set(parts)}))
+        key = self.key
+        assert key is not None
+        needed = self._held(key).intersection([*parts, *self.found[sites.own].get(key, ())])
+        wanted = sites.merged(sites.channel.gather({key: needed}))
         by_site = {site: listing[key] for site, listing in wanted.items()}
-        if sites.is_first and not by_site[sites.own] <= self._intact[sites.own].get(key, set()):
-            # Once the site has such a file, a start after a kill would take these for predecessors.
-            foreign = _foreign(sites, self._found, self._histories, key)
-            sites.folder.set_aside(foreign, links_only=True)
         copies = sites.start_copies(key, self._intact, by_site, lambda e: failures.append(str(e)))
-        if copies is None:
+        if copies is not None:
+            *_, reports = sites.meet(copies, lambda: failures[:1])
+            for copy in copies:
+                copy.result()
+            expect_none(next(iter(report), None) for report in reports)
+
+    def _held(self, key: Key) -> set[int]:
+        return {part for listing in self._intact.values() for part in listing.get(key, ())}
+
+    def _verify(self, key: Key) -> None:
+        if key in self._headers:
             return
-        *_, reports = sites.meet(copies, lambda: failures[:1])
-        for copy in copies:
-            copy.result()
-        expect_none(next(iter(report), None) for report in reports)
-        for site, arrived in by_site.items():
-            self._intact[site].setdefault(key, set()).update(arrived)
-
-    def finish(self) -> None:
-        """Call it once the checkpoint is loaded. Until then, no file has been moved, so a start
-        that fails leaves the next one the same choice."""
-        sites = self._sites
-        assert (key := self.key) is not None
-        if sites.is_first:
-            unreplaced = self._corrupt.get(key, set()) - self._intact[sites.own].get(key, set())
-            sites.folder.set_aside({key: unreplaced})
-        set_aside(sites, self._found, self._histories, key)
-        if sites.is_first:
-            sites.folder.note_resumed(key)
-        sites.channel.gather(None)
-
-    def _verify(self, key: Key) -> list[str]:
         sites, own = self._sites, self._sites.channel.rank
-        parts = [
-            p for p in self._found[sites.own].get(key, ()) if sites.keeper(sites.own, p) == own
-        ]
-        check = in_background(partial(_faults_of, sites, key, parts))
-        *_, reports = sites.meet([check], lambda: check.result() if check.done() else {})
-        for site, faults in zip(sites.of_rank, reports):
-            self._intact[site].get(key, set()).difference_update(faults)
-            if site == sites.own:
-                self._corrupt.setdefault(key, set()).update(faults)
-        return [f"rank {r}: {text}" for r, faults in enumerate(reports) for text in faults.values()]
+        parts = [p for p in self.found[sites.own].get(key, ()) if sites.keeper(sites.own, p) == own]
+        check = in_background(partial(_examined, sites, key, parts))
+        *_, _ = sites.meet([check], lambda: None)
+        self._headers[key] = {}
+        for rank, report in enumerate(sites.channel.gather(together(sites.channel, check.result))):
+            for part, each in report.items():
+                if isinstance(each, str):
+                    self._intact[sites.of_rank[rank]][key].discard(part)
+                    self._faults.append(f"rank {rank}: {each}")
+                else:
+                    self._headers[key][part] = each
 
-    def _expect_nothing_lost(self, faults: list[str], has_files: bool, last: int | None) -> None:
-        folder, complete = self._sites.folder.path, _core.checkpoints_to_try(self._found)
-        if faults:
-            reason = "; ".join(faults)
-        elif complete:
-            reason = f"the oldest is of step {min(key[1] for key in complete)}, after step {last}"
-        elif has_files:
-            newest = max(key for listing in self._found.values() for key in listing)
-            reason = f"{first_missing(self._found.values(), newest)} is at no site of this job"
+    def _consider_going_alone(self, last: int | None, is_exact: bool) -> None:
+        whole = self.key
+        padded = {s: {k: {*range(k[3])} for k in listing} for s, listing in self.found.items()}
+        for key in _core.checkpoints_to_try(padded, self._records, last):
+            if key == whole:
+                return
+            if whole and 0 <= key[1] - whole[1] <= MOST_STEPS_LOST * (not is_exact):
+                continue
+            self._verify(key)
+            held = self._held(key)
+            headers = {r: h for r, h in sorted(self._headers[key].items()) if h["files"] <= held}
+            if not _has_the_weights([*headers.values()]):
+                continue
+            # If all sites are here, a kill has interrupted this save, and no progress is lost.
+            if whole is None:
+                here = len(self.found) * self._is_first_save
+            else:
+                runs = ({(k[0], k[2]) for k in listing} for listing in self.found.values())
+                here = sum((key[0], key[2]) in each for each in runs)
+            if here < next(iter(headers.values()))["sites"]:
+                self.key, self.present = key, [*headers]
+                return
+
+    def _expect_nothing_lost(self, has_files: bool, last: int | None) -> None:
+        folder, keys = self._sites.folder.path, [k for each in self.found.values() for k in each]
+        if self._faults:
+            reason = "; ".join(self._faults)
+        elif keys and last is not None and min(key[1] for key in keys) > last:
+            reason = f"the oldest is of step {min(key[1] for key in keys)}, after step {last}"
+        elif has_files or _core.checkpoints_to_try(self.found, []):
+            key = max(key for key in keys if last is None or key[1] <= last)
+            reason = f"{first_missing(self.found.values(), key)} is at no site of this job"
         else:
             return
         raise CheckpointError(f"scape: no checkpoint in {folder} can be loaded: {reason}")
 
-    def _explain(self, faults: list[str], last: int | None) -> None:
-        """Says why training does not resume from the newest files as they are."""
-        reached, listings = self.key or (0, 0, 0, 0), self._found.values()
-        later = {key for each in listings for key in each if key[:2] > reached[:2]}
-        later.difference_update(_core.checkpoints_to_try(self._found))
-        reasons = [
+    def _explain(self, last: int | None) -> None:
+        """Says why the newest files are not loaded as they are."""
+        reached, listings = self.key or (0, 0, 0, 0), self.found.values()
+        later = {key for each in listings for key in each if key[:2] >= reached[:2]}
+        later.difference_update(_core.checkpoints_to_try(self.found, []))
+        reasons = self._faults + [
             f"{first_missing(listings, key)} is at no site of this job"
             for key in sorted(later)
             if last is None or key[1] <= last
         ]
-        if faults or reasons:
-            text = "; ".join(faults + reasons)
-            repair = ". A corrupt file is replaced where another site has it" if faults else ""
-            warn(self._sites, f"training resumes from step {reached[1]}; {text}{repair}")
+        if self.present:
+            reasons.append(
+                f"only the files of ranks {self.present} remain, without the last update"
+            )
+        elif self._faults:
+            reasons.append("a corrupt file is replaced where another site has it")
+        if reasons:
+            warn(self._sites, "; ".join([f"step {reached[1]} is loaded", *reasons]))
 
 
-def _faults_of(sites: Sites, key: Key, parts: list[int]) -> dict[int, str]:
-    return {part: fault for part in parts if (fault := sites.folder.fault_of(key, part))}
+def _examined(sites: Sites, key: Key, parts: list[int]) -> dict[int, Any]:
+    """Returns a message for each corrupt file, and a summary of each rank's intact one."""
+    found: dict[int, Any] = {}
+    for part in parts:
+        if fault := sites.folder.fault_of(key, part):
+            found[part] = fault
+        elif "place" in (header := sites.folder.read(key, part).header):
+            names = "ranks", "sites", "partitions", "node", "place", "shards"
+            files = {part, *(each[0] for each in header["tensors"])}
+            more = {"files": files, "optimizers": [*header["optimizers"]]}
+            found[part] = {**{name: header[name] for name in names}, **more}
+    return found
+
+
+def _has_the_weights(headers: list[dict[str, Any]]) -> bool:
+    """Whether these ranks have each partition of the model, each position within a node, and
+    every element of every DTensor."""
+    positions = {(each["place"][0], each["place"][1] % each["node"]) for each in headers}
+    lacking: dict[str, int] = {}
+    for path, shape, _, sizes in {str(x): x for h in headers for x in h["shards"]}.values():
+        lacking[path] = lacking.get(path, prod(shape)) - prod(sizes)
+    needed = headers[0]["partitions"] * headers[0]["node"] if headers else 1
+    return len(positions) >= needed and max(lacking.values(), default=0) <= 0

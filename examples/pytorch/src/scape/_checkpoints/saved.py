@@ -4,117 +4,135 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any
 
 import torch
 
-from .._comm import plain
-from .._state.format import KEY, Parts, find_parts
+from .._state.format import FAILED, Parts, rank_of
+from . import migrations, serialization
 from .folder import Folder, Key
-from .shards import Shard, fill, shard_of, sharded_in
-from .state import State
+from .shards import Shard, assembled, placed_alike
+from .state import State, parts_in
+
+_CPU = torch.device("cpu")
 
 
-class _Decoder(plain.Decoder):
-    """With a `device`, the tensors are copies, and those that were on a GPU are on that device."""
+@dataclass
+class Nested:
+    """Stands in a container for an object that is an entry of its own."""
 
-    def __init__(
-        self,
-        tensor: Callable[[int], torch.Tensor],
-        shard: Callable[[int], Any],
-        device: torch.device | None = None,
-    ) -> None:
-        super().__init__(())
-        self._tensor, self.decode_shard, self._device = tensor, shard, device
-
-    def decode_tensor(self, i: int, was_on_gpu: bool = False) -> Any:
-        if self._device is None:
-            return self._tensor(i)
-        return self._tensor(i).to(self._device if was_on_gpu else "cpu", copy=True)
+    name: str
 
 
 class SavedCheckpoint:
-    """Opens the verified files of a checkpoint in `folder`, each when it is first needed."""
+    """Opens the verified files of a checkpoint in `folder`, each when it is first needed.
 
-    def __init__(self, folder: Folder, key: Key) -> None:
-        self._open = cache(partial(folder.read, key))
-        self._mapped: dict[tuple[int, str], Any] = {}
+    Attributes:
+        present: the saved ranks whose files exist, if some are lost.
+        delivered: for each saved rank, the weights that replace the saved ones, by their paths.
+    """
+
+    def __init__(self, folder: Folder, key: Key, present: list[int] | None) -> None:
+        self._open, self.present = cache(partial(folder.read, key)), present
+        self.delivered: dict[int, dict[str, torch.Tensor]] = defaultdict(dict)
+        self._mapped: dict[tuple[int, str | None], Any] = {}
+        self._copies: dict[int, torch.Tensor] = {}
 
     def header(self, part: int) -> dict[str, Any]:
         return self._open(part).header
 
-    def parts_of(self, rank: int) -> set[int]:
-        """Returns the files that hold a saved rank's state."""
-        return {rank, *(part for part, _ in self.header(rank)["tensors"])}
+    @property
+    def ranks(self) -> list[int]:
+        return self.present or [*range(self.header(0)["ranks"])]
 
-    def tensor(self, rank: int, index: int) -> torch.Tensor:
-        part, i = self.header(rank)["tensors"][index]
-        return self._open(part).tensors[i]
+    def shards(self, rank: int) -> list[tuple[str, Shard]]:
+        """Returns a saved rank's parts of DTensors, with their paths."""
+        described, delivered = self.header(rank)["shards"], self.delivered[rank]
+        return [
+            (path, Shard(shape, offsets, delivered.get(path, values)))
+            for (path, shape, offsets, _), values in zip(described, self.mapped(rank, None))
+        ]
 
-    def shard(self, rank: int, index: int) -> Shard:
-        _, shape, offsets, values = self.header(rank)["shards"][index]
-        return Shard(shape, offsets, self.tensor(rank, values))
-
-    def mapped(self, rank: int, name: str) -> Any:
-        """Returns a saved rank's entry with tensors that are mapped from the files, and must not be
-        changed. A Shard takes each DTensor's place."""
+    def mapped(self, rank: int, name: str | None) -> Any:
+        """Returns a saved rank's entry, or with None the values of its shards. The tensors may be
+        mapped from the files, and must not be changed. A Shard takes each DTensor's place."""
         if (rank, name) not in self._mapped:
-            decoder = _Decoder(partial(self.tensor, rank), partial(self.shard, rank))
-            self._mapped[rank, name] = decoder.decode(self.header(rank)["state"][name])
+            shards = cache(partial(self.shards, rank))
+            self._mapped[rank, name] = self._decode(rank, name, lambda j: shards()[j][1], None)
         return self._mapped[rank, name]
 
     def optimizer_parts(self, ranks: Iterable[int], name: str) -> Parts:
-        every = (find_parts(self.mapped(rank, name)["state"]) or {} for rank in ranks)
-        return {key: entry for parts in every for key, entry in parts.items()}
+        return {k: v for rank in ranks for k, v in parts_in(self.mapped(rank, name)).items()}
 
-    def counterpart(self, state: State, rank: int) -> int:
-        """Returns the saved rank whose state this one takes, preferably of its model partition."""
-        partition, number, _ = state.place()
-        ranks = range(self.header(0)["ranks"])
-        alike = [r for r in ranks if self.header(r)["place"][0] == partition]
-        return alike[number % len(alike)] if alike else rank % len(ranks)
+    def counterparts(self, place: Sequence[Any], rank: int, size: int) -> tuple[list[int], bool]:
+        """Returns the saved ranks of this rank's model partition, beginning with the one whose
+        state it takes, and whether that state is its alone."""
+        alike = [r for r in self.ranks if self.header(r)["place"][0] == place[0]]
+        number, alike = (place[1], alike) if alike else (rank, self.ranks)
+        is_own = number < len(alike)
+        if self.present and size == self.header(alike[0])["ranks"]:
+            number = alike.index(rank) if (is_own := rank in alike) else number
+        number %= len(alike)
+        return alike[number:] + alike[:number], is_own
 
-    def values(self, state: State, ranks: Sequence[int]) -> dict[str, Any]:
+    def values(
+        self, state: State, live: Mapping[str, torch.Tensor], ranks: Sequence[int]
+    ) -> dict[str, Any]:
         """Returns what the entries of `state` load, which is the state of the first of `ranks`. The
-        others add their shards, and their parts of scape's optimizers."""
-        own, values = ranks[0], dict[str, Any]()
-        present = {name: state.value_of(name) for name in state.entries.keys() - state.optimizers}
-        by_path = {
-            path: t for name, value in present.items() for path, t in sharded_in(value, name)
-        }
-        targets: dict[str, torch.Tensor] = {}
-
-        def target(index: int) -> torch.Tensor:
-            path, shard = self.header(own)["shards"][index][0], self.shard(own, index)
-            like = (
-                by_path[path] if path in by_path else _placed_alike(path, shard, by_path.values())
-            )
-            if [*like.shape] != shard.shape:
-                raise ValueError(f"'{path}' was saved with shape {tuple(shard.shape)}")
-            return targets.setdefault(path, torch.zeros_like(like, dtype=shard.values.dtype))
-
-        for name, tree in self.header(own)["state"].items():
-            # A module copies what it loads. Any other object may keep the tensors, and change them.
-            keeps = name not in state.modules and name not in state.optimizers
-            decoder = _Decoder(partial(self.tensor, own), target, state.device if keeps else None)
-            values[name] = decoder.decode(tree) if name in state.entries else None
-        for name in values.keys() & state.optimizers.keys():
-            state_dict = {"state": {0: {KEY: self.optimizer_parts(ranks, name)}}}
-            values[name] = {**state_dict, "param_groups": values[name]["param_groups"]}
-        shards = defaultdict(list)
+        others add their shards, and their parts of scape's optimizers. DTensors are placed as the
+        `live` tensors with their paths are."""
+        own, values, shards = ranks[0], {}, defaultdict(list)
         for rank in ranks:
-            for index, (path, *_) in enumerate(self.header(rank)["shards"]):
-                shards[path].append(self.shard(rank, index))
-        fill(targets, shards)
+            for path, shard in self.shards(rank):
+                shards[path].append(shard)
+
+        def target(j: int) -> torch.Tensor:
+            path = self.header(own)["shards"][j][0]
+            like = (
+                live[path] if path in live else placed_alike(path, shards[path][0], live.values())
+            )
+            return assembled(path, like, shards[path])
+
+        for name in self.header(own)["state"].keys() & state.entries.keys():
+            value = values[name] = self._decode(own, name, target, state.device)
+            for key in value if name in self.header(own)["modules"] else ():
+                if (path := f"{name}.{key}") in self.delivered[own] and path not in shards:
+                    value[key] = self.delivered[own][path]
+            if name in state.optimizers:
+                parts = parts_in(value)
+                parts.update(self.optimizer_parts(ranks[1:], name))
+                if self.present:
+                    key = next(key for key in parts if key != "ranks")
+                    parts[f"{rank_of(key)}{FAILED}"] = torch.zeros(
+                        1, dtype=torch.uint8, device=_CPU
+                    )
         return values
 
+    def _decode(
+        self, rank: int, name: str | None, shard: Callable[[int], Any], device: torch.device | None
+    ) -> Any:
+        """With a `device`, the script may keep the tensors. Those of a GPU go to that device."""
+        header, entries = self._open(rank)
 
-def _placed_alike(path: str, saved: Shard, tensors: Iterable[torch.Tensor]) -> torch.Tensor:
-    """Finds a DTensor's layout for an object that makes it lazily, as torch.optim does."""
-    for tensor in tensors:
-        shape, offsets, values = shard_of(tensor)
-        if (shape, offsets, values.shape) == (saved.shape, saved.offsets, saved.values.shape):
-            return tensor
-    raise ValueError(f"'{path}' was sharded as no tensor of this state is")
+        def stored(i: int) -> torch.Tensor:
+            part, index, *_ = header["tensors"][i]
+            return self._open(part).tensors[index]
+
+        def tensor(i: int, dtype: torch.dtype, offset: int, *view: Any) -> torch.Tensor:
+            shape, strides, requires_grad, is_lent = view
+            data, (*_, begin, was_on_gpu) = stored(i), header["tensors"][i]
+            if device is not None and not is_lent:
+                if i not in self._copies:
+                    self._copies[i] = data.to(device if was_on_gpu else _CPU, copy=True)
+                data = self._copies[i]
+            typed = data[: len(data) // dtype.itemsize * dtype.itemsize].view(dtype)
+            at = typed.storage_offset() + offset - begin // dtype.itemsize
+            return typed.as_strided(shape, strides, at).detach().requires_grad_(requires_grad)
+
+        if header["format"] == 1:
+            return migrations.entry_of_format_1(header, name, stored, shard, device)
+        data = entries[len(header["state"]) if name is None else header["state"][name]]
+        return serialization.loads(data, device or _CPU, tensor=tensor, shard=shard, entry=Nested)

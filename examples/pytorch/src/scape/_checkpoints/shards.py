@@ -1,95 +1,66 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Lets torch.distributed.checkpoint (DCP) describe sharded tensors and reassemble them.
-
-DCP's own storage and coordination are not used: they unpickle files and peers' messages, and need
-a folder that all ranks see.
-"""
+"""Describes the ranks' parts of a DTensor, and assembles any other part from them."""
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 import torch
-import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint.metadata import TensorProperties
 
 from .._model.parallel import is_distributed
 
 
-class Shard(NamedTuple):
+@dataclass
+class Shard:
     """The box of a tensor of `shape` that begins at `offsets`."""
 
-    shape: Sequence[int]
-    offsets: Sequence[int]
+    shape: list[int]
+    offsets: list[int]
     values: torch.Tensor
 
-
-def sharded_in(tree: object, path: str) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yields the DTensors in nested containers, each with its path."""
-    if isinstance(tree, torch.Tensor) and is_distributed(tree):
-        yield path, tree
-    elif isinstance(tree, (Mapping, list, tuple)):
-        for key, child in tree.items() if isinstance(tree, Mapping) else enumerate(tree):
-            yield from sharded_in(child, f"{path}.{key}")
+    @property
+    def box(self) -> list[list[int]]:
+        return [self.shape, self.offsets, [*self.values.shape]]
 
 
 def shard_of(tensor: torch.Tensor) -> Shard:
-    """Returns this rank's part of a DTensor."""
+    """Returns this rank's part of a DTensor, or all of a plain tensor."""
+    if not is_distributed(tensor):
+        return Shard([*tensor.shape], [0] * tensor.dim(), tensor.detach())
+    if any(placement.is_partial() for placement in tensor.placements):
+        raise ValueError("a DTensor is a partial sum; redistribute it first")
     (item,) = tensor.__create_write_items__("", tensor)
-    return Shard([*tensor.shape], [*item.tensor_data.chunk.offsets], tensor.to_local())
+    return Shard([*tensor.shape], [*item.tensor_data.chunk.offsets], tensor.detach().to_local())
 
 
-class _Reader(dcp.StorageReader):  # type: ignore[misc]
-    def __init__(self, shards: Mapping[str, Sequence[Shard]]) -> None:
-        self._shards: dict[str, dict[torch.Size, Shard]] = {path: {} for path in shards}
-        for path, copies in shards.items():
-            for shard in copies:
-                if shard.values.numel() and shard.shape == copies[0].shape:
-                    self._shards[path].setdefault(torch.Size(shard.offsets), shard)
-
-    def read_metadata(self, *_: Any, **__: Any) -> dcp.Metadata:
-        described = {}
-        for path, shards in self._shards.items():
-            first = next(iter(shards.values()))
-            boxes = [dcp.ChunkStorageMetadata(at, s.values.shape) for at, s in shards.items()]
-            properties = TensorProperties(dtype=first.values.dtype)
-            described[path] = dcp.TensorStorageMetadata(properties, torch.Size(first.shape), boxes)
-        return dcp.Metadata(described)
-
-    def read_data(self, plan: dcp.LoadPlan, planner: dcp.LoadPlanner) -> torch.futures.Future[None]:
-        for item in plan.items:
-            values = self._shards[item.storage_index.fqn][item.storage_index.offset].values
-            box = tuple(slice(at, at + n) for at, n in zip(item.storage_offsets, item.lengths))
-            planner.resolve_tensor(item).copy_(values[box])
-        done: torch.futures.Future[None] = torch.futures.Future()
-        done.set_result(None)
-        return done
-
-    def prepare_local_plan(self, plan: dcp.LoadPlan) -> dcp.LoadPlan:
-        return plan
-
-    def prepare_global_plan(self, plans: list[dcp.LoadPlan]) -> list[dcp.LoadPlan]:
-        return plans
-
-    def reset(self, *_: Any, **__: Any) -> None:
-        """This reader keeps nothing between loads."""
-
-    set_up_storage_reader = reset
-
-    @classmethod
-    def validate_checkpoint_id(cls, _: object) -> bool:
-        return False
+def assembled(path: str, like: torch.Tensor, shards: Sequence[Shard]) -> torch.Tensor:
+    """Returns a tensor that is placed as `like` is, with the dtype and the values of the `shards`.
+    Where they overlap, the first counts. Raises ValueError unless they cover it."""
+    if shards[0].shape != [*like.shape]:
+        shapes = f"{tuple(shards[0].shape)} and has shape {tuple(like.shape)}"
+        raise ValueError(f"'{path}' was saved with shape {shapes}")
+    target = shard_of(result := torch.empty_like(like, dtype=shards[0].values.dtype))
+    is_filled = torch.zeros(target.values.shape, dtype=torch.bool, device="cpu")
+    distinct = {str(each.box): each for each in reversed(shards) if each.shape == target.shape}
+    for shard in sorted(distinct.values(), key=lambda each: each is shards[0]):
+        here, there = [], []
+        for at, n, saved_at, saved_n in zip(*target.box[1:], *shard.box[1:]):
+            begin = max(at, saved_at)
+            end = max(min(at + n, saved_at + saved_n), begin)
+            here.append(slice(begin - at, end - at))
+            there.append(slice(begin - saved_at, end - saved_at))
+        target.values[(*here,)], is_filled[(*here,)] = shard.values[(*there,)], True
+    if not is_filled.all():
+        raise ValueError(f"the checkpoint lacks {int((~is_filled).sum())} elements of '{path}'")
+    return result
 
 
-@torch.no_grad()  # type: ignore[untyped-decorator]
-def fill(targets: Mapping[str, torch.Tensor], shards: Mapping[str, Sequence[Shard]]) -> None:
-    """Copies into each target, which may be a DTensor, the elements that it has of the shards with
-    its path. Of several shards at the same offsets, the first counts. It does not communicate."""
-    wanted = {path: t for path, t in targets.items() if any(s.values.numel() for s in shards[path])}
-    if wanted:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "torch.distributed is disabled")
-            reader = _Reader({path: shards[path] for path in wanted})
-            dcp.load(wanted, storage_reader=reader, no_dist=True)
+def placed_alike(path: str, saved: Shard, tensors: Iterable[torch.Tensor]) -> torch.Tensor:
+    """Finds a DTensor's layout for an object that makes it lazily, as torch.optim does."""
+    alike = [t for t in tensors if is_distributed(t) and [*t.shape] == saved.shape]
+    if len({(t.device_mesh, t.placements) for t in alike}) > 1:
+        alike = [t for t in alike if shard_of(t).box == saved.box]
+    if not alike:
+        raise ValueError(f"'{path}' was sharded as no tensor of this state is")
+    return alike[0]

@@ -4,12 +4,14 @@
 from __future__ import annotations
 
 import io
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent import futures
 from functools import partial
 from typing import Any, BinaryIO, NamedTuple
 
+from .. import _core
 from .._comm.side_channel import BACKGROUND, SideChannel, in_background
 from .._comm.yielding_stream import Receiver, send_files
 from .folder import CheckpointError, Folder, Key, Listing
@@ -40,12 +42,15 @@ class Sites:
         own: this rank's site.
         ranks: each site's ranks.
         writer: the name of this rank in temporary files.
+        news: setting it ends this rank's pause in meet().
     """
 
     def __init__(self, channel: SideChannel, folder: Folder, throttle: Throttle) -> None:
         self.channel, self.folder, self.throttle = channel, folder, throttle
         markers = [folder.temporary(f"{channel.name}-{rank}") for rank in range(channel.size)]
-        folder.touch(markers[channel.rank])
+        self.news = threading.Event()
+        if channel.size > 1:
+            folder.touch(markers[channel.rank])
         try:
             channel.gather(None)
             self.own = next(r for r, m in enumerate(markers) if r == channel.rank or m.exists())
@@ -74,15 +79,25 @@ class Sites:
                 sites[site].setdefault(key, set()).update(parts)
         return sites
 
+    def whole_steps(self, held: BySite, records: list[str]) -> dict[int, int | None]:
+        """Returns the step from which each site could restart alone without any loss."""
+        orders = {site: _core.checkpoints_to_try({0: each}, records) for site, each in held.items()}
+        return {site: order[0][1] if order else None for site, order in orders.items()}
+
     def meet(
         self, work: Collection[futures.Future[Any]], report: Callable[[], Any]
     ) -> Iterator[list[Any]]:
         """Collective. Yields all ranks' reports every few seconds, and last when the `work` of all
         has ended. So work of any length causes no timeout, and a lost rank is noticed."""
         pause = min(self.channel.timeout.total_seconds() / 4, LONGEST_PAUSE_SECONDS)
+        for each in work:
+            each.add_done_callback(lambda _: self.news.set())
         is_over = False
         while not is_over:
-            is_done = not futures.wait(work, pause).not_done
+            if not all(each.done() for each in work):
+                self.news.wait(pause)
+            self.news.clear()
+            is_done = all(each.done() for each in work)
             every = self.channel.gather((is_done, report()), BACKGROUND)
             is_over = all(done for done, _ in every)
             yield [each for _, each in every]

@@ -9,25 +9,29 @@ not cross the link.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 
-from .._comm import plain
 from .._comm.communicator import digest
 from .._comm.hashes import hashes_of
 from .._comm.lifeline import job_ranks
 from .._comm.pages import host_copies
 from .._model.matrices import Layer
+from .._model.parallel import is_distributed
 from .._model.parameters import local
 from .._model.storage import expect_present
 from .._model.tensor_table import elements
+from . import generators, pretrained, serialization
 from .folder import CheckpointError, Part
-from .shards import shard_of, sharded_in
-from .state import State
+from .shards import shard_of
+from .state import State, is_stateful, leaves_of, parts_in
 
-LEAST_SHARED_BYTES = 1 << 14  # Each rank saves its own copy of a smaller tensor.
+LEAST_SHARED_BYTES = 1 << 14  # A smaller storage stays within its entry.
+_ALIGNMENT = 16  # the largest element
+_CPU = torch.device("cpu")
 
 Sizes = Mapping[str, int]  # This has the bytes of tensors, by the id of their content.
 
@@ -58,23 +62,32 @@ def shared_files(every: Sequence[Sizes], sites: Sequence[int]) -> list[Shared]:
     return files
 
 
-def _memory_of(tensor: torch.Tensor) -> tuple[object, ...]:
-    return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+def memory_of(tensor: torch.Tensor) -> tuple[object, ...]:
+    """Returns a key that two tensors share if they are the same elements."""
+    tensor = local(tensor)
+    if tensor.layout != torch.strided or type(tensor.detach()) is not torch.Tensor:
+        return (id(tensor),)
+    return tensor.data_ptr() or id(tensor), tensor.dtype, tensor.shape, tensor.stride()
 
 
-def nonfinite_in(state: State) -> tuple[list[str], int]:
-    """Returns the names of the trained parameters with NaNs, and the count of infinite weights."""
-    trained = [p for name in state.optimizers for p in state.trained(name)]
-    weights = [local(p.tensor).detach() for p in trained]
-    sums = [each.sum(dtype=torch.float32) for each in weights]
-    are_finite = torch.stack(sums).isfinite().tolist() if sums else []
-    suspects = [(p, w) for p, w, is_finite in zip(trained, weights, are_finite) if not is_finite]
-    names = [p.name for p, weight in suspects if weight.isnan().any()]
-    return names, sum(int(weight.isinf().sum()) for _, weight in suspects)
+def generator_ids(values: Mapping[str, Any]) -> dict[str, str]:
+    """Returns a hash of the state of each generator, by its path."""
+    leaves = (pair for name, value in values.items() for pair in leaves_of(value, name))
+    states = {path: generators.state_of(x) for path, x in leaves if generators.is_generator(x)}
+    lists = {path: [x for _, x in leaves_of(state, "")] for path, state in states.items()}
+    return {
+        path: digest([x.tolist() if hasattr(x, "tolist") else x for x in each]).hex()
+        for path, each in lists.items()
+    }
 
 
-class Snapshot(plain.Encoder):
-    """Describes this rank's state. It refers to the live tensors until parts() has copied them.
+def _storage_id(tensor: torch.Tensor) -> tuple[int, int]:
+    storage = tensor.untyped_storage()
+    return storage.data_ptr(), storage.nbytes()
+
+
+class Snapshot:
+    """Serializes this rank's state. It refers to the large tensors until parts() has copied them.
 
     Attributes:
         sizes: the tensors that other ranks may have too.
@@ -82,104 +95,173 @@ class Snapshot(plain.Encoder):
     """
 
     def __init__(self, state: State, values: Mapping[str, Any]) -> None:
-        super().__init__()
-        self._known: dict[tuple[object, ...], tuple[torch.Tensor, str]] = {}
-        self._indices: dict[object, int] = {}
-        self._shards: list[list[Any]] = []
-        self._paths = {id(t): path for n, v in values.items() for path, t in sharded_in(v, n)}
-        self._records: set[int] = set()  # The optimizers have made these tensors for this save.
-        trees = {}
-        for name, value in values.items():
-            self._is_optimizer = name in state.optimizers
-            try:
-                trees[name] = self.encode(value)
-            except TypeError as error:
-                raise CheckpointError(f"state[{name!r}] cannot be saved: {error}") from error
-        self._header = {"place": state.place(), "state": trees, "shards": self._shards}
-        self._header["modules"] = [*state.modules]
-        self._header["optimizers"] = {n: self._describe(state, n, values) for n in state.optimizers}
-        found = ((key, self.tensors[i]) for key, i in self._indices.items() if isinstance(key, str))
-        self.sizes = {key: t.nbytes for key, t in found if t.nbytes >= LEAST_SHARED_BYTES}
-        self.weights = {
-            name: (
-                job_ranks(optimizer._replica.replicas.group),
-                digest([self._content_of(local(p.tensor)) for p in state.trained(name)]),
-            )
-            for name, optimizer in state.optimizers.items()
-        }
+        self._state = state
+        self._hashes: dict[tuple[int, int], tuple[torch.Tensor, int]] = {}
+        self._seen: list[torch.Tensor] = []
+        # Each large storage has its number, a tensor in it, and the range of bytes that is in use.
+        self._spans: dict[tuple[int, int], tuple[int, torch.Tensor, int, int]] = {}
+        self._shards: list[tuple[str, list[list[int]], torch.Tensor]] = []
+        # The optimizers have made their records for this save, so these need no copy.
+        made = (t for name in state.optimizers for t in parts_in(values[name]).values())
+        self._records = {*map(_storage_id, made)}
+        self._entries = [self._serialized(name, value) for name, value in values.items()]
+        shards = [each for *_, each in self._shards]
+        self._entries.append(serialization.dumps(shards, partial(self._tensor, None)))
 
-    def encode(self, value: Any) -> Any:
-        if not isinstance(value, torch.Tensor):
-            return super().encode(value)
-        if id(value) in self._paths:
-            shape, offsets, values = shard_of(value)
-            self._shards.append([self._paths[id(value)], shape, offsets, self.encode(values)[1]])
-            return ["shard", len(self._shards) - 1]
-        if value.layout != torch.strided or type(value.detach()) is not torch.Tensor:
-            raise TypeError(f"a {type(value).__name__} with {value.layout} is no dense tensor")
-        expect_present(value, "a tensor of the state", CheckpointError)
-        is_record = self._is_optimizer and value.dtype == torch.uint8
-        key = id(value) if is_record else self._content_of(value)
-        if key not in self._indices:
-            self._records.update([len(self.tensors)] * is_record)
-            self._indices[key] = len(self.tensors)
-            self.tensors.append(value.detach())
-        return ["tensor", self._indices[key], value.is_cuda]
+        self._bytes: list[torch.Tensor] = []
+        self._indices: dict[str, int] = {}
+        for storage, (i, tensor, begin, end) in self._spans.items():
+            whole = tensor.new_empty(0, dtype=torch.uint8).set_(tensor.untyped_storage())
+            self._bytes.append(whole[begin:end])
+            if storage not in self._records:
+                # Equal tensors of one rank stay apart, since they may change apart after a load.
+                content = f"{self._hash(self._bytes[i]):x}-{end - begin}"
+                while content in self._indices:
+                    content = digest(content).hex()
+                self._indices[content] = i
+        self.sizes = {content: self._bytes[i].nbytes for content, i in self._indices.items()}
+        self._header = self._description(values)
+        self.weights = {}
+        for name, optimizer in state.optimizers.items():
+            exempt = optimizer._replica.audit.tables.unequal
+            hashes = [self._hash(p.tensor) for p in state.trained(name) if p not in exempt]
+            self.weights[name] = job_ranks(optimizer._replica.replicas.group), digest(hashes)
 
-    def parts(self, shared: Sequence[Shared], sites: Sequence[int], rank: int) -> dict[int, Part]:
-        """Copies what `rank` writes to the host, and returns its files by number. `sites` has each
-        rank's site."""
-        parts, places = {}, {}
+    def parts(
+        self, shared: Sequence[Shared], sites: Sequence[int], places: Sequence[Any], rank: int
+    ) -> dict[int, Part]:
+        """Copies what `rank` writes to the host, and returns its files by number. `sites` and
+        `places` have each rank's site and State.place()."""
+        parts, found = {}, {}
         for number, (holders, turn, contents) in enumerate(shared, len(sites)):
             if rank in holders:
                 indices = [self._indices[content] for content in contents]
-                places.update({index: [number, i] for i, index in enumerate(indices)})
+                found.update({index: [number, i] for i, index in enumerate(indices)})
                 near = [holder for holder in holders if sites[holder] == sites[rank]]
                 if near[turn % len(near)] == rank:
                     parts[number] = Part({"ranks": len(sites)}, self._copies(indices))
-        own = [i for i in range(len(self.tensors)) if i not in places]
-        places.update({index: [rank, i] for i, index in enumerate(own)})
+        own = [i for i in range(len(self._bytes)) if i not in found]
+        found.update({index: [rank, i] for i, index in enumerate(own, len(self._entries))})
         header = {
-            "ranks": len(sites),
             **self._header,
-            "tensors": [*map(places.get, sorted(places))],
+            "ranks": len(sites),
+            "sites": len({*sites}),
+            "partitions": len({place[0] for place in places}),
+            "place": places[rank],
+            "tensors": [[*found[i], begin, t.is_cuda] for i, t, begin, _ in self._spans.values()],
         }
-        return {**parts, rank: Part(header, self._copies(own))}
+        return {**parts, rank: Part(header, [*self._entries, *self._copies(own)])}
 
     def _copies(self, indices: Sequence[int]) -> list[torch.Tensor]:
-        copies = iter(host_copies([self.tensors[i] for i in indices if i not in self._records]))
-        return [self.tensors[i] if i in self._records else next(copies) for i in indices]
+        live = sorted({*self._indices.values()}.intersection(indices))
+        copies = dict(zip(live, host_copies([self._bytes[i] for i in live])))
+        return [copies.get(i, self._bytes[i]) for i in indices]
 
-    def _content_of(self, tensor: torch.Tensor) -> str:
-        """Returns an id that equal tensors of equal layout share."""
-        if (memory := _memory_of(tensor)) not in self._known:
-            packed = torch.empty_like(tensor, device="meta").stride()
-            dense = tensor.detach().resolve_conj()
-            flat = elements(dense if dense.stride() == packed else dense.clone())
-            hashes = hashes_of([flat], flat.device)
-            content = digest((hashes, tensor.dtype, tensor.shape, packed)).hex()
-            self._known[memory] = tensor, content  # The tensor keeps its address from reuse.
-        return self._known[memory][1]
+    def _serialized(self, name: str, value: Any) -> torch.Tensor:
+        """Raises CheckpointError for a value that a load would refuse."""
+        entry, lent = self._state.entries[name], self._records
+        if name in self._state.modules:
+            tensors = (local(t).detach() for t in (*entry.parameters(), *entry.buffers()))
+            dense = (t for t in tensors if type(t) is torch.Tensor and t.layout == torch.strided)
+            lent = {*map(_storage_id, dense)}
 
-    def _describe(self, state: State, name: str, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Tells the export which entries of the modules an optimizer trains, and how."""
-        keys = defaultdict(list)
-        for module in state.modules:
-            for key, tensor in values[module].items():
-                if isinstance(tensor, torch.Tensor):
-                    keys[_memory_of(local(tensor))].append([module, key])
-        listed_there = {p for module in state.modules.values() for p in module.parameters()}
-        for p in state.trained(name):
-            if not (p.tensor in listed_there or self._content_of(local(p.tensor)) in self._indices):
+        def refer(each: Any) -> tuple[Any, ...] | None:
+            if is_stateful(each) and not is_stateful(entry) and id(each) in paths:
+                return "entry", paths[id(each)]
+            if not (isinstance(each, torch.Tensor) and is_distributed(each)):
+                return self._tensor(lent, each)
+            shard, path = shard_of(each), paths.get(id(each), f"{name}#{len(self._shards)}")
+            self._shards.append((path, shard.box, shard.values))
+            return "shard", len(self._shards) - 1
+
+        def stand_in(_: int, dtype: torch.dtype, __: int, shape: Any, *___: Any) -> torch.Tensor:
+            return torch.zeros((), dtype=dtype, device=_CPU).expand(shape)
+
+        try:
+            paths = {id(leaf): path for path, leaf in reversed([*leaves_of(value, name)])}
+            data = serialization.dumps(value, refer)
+            serialization.loads(data, _CPU, tensor=stand_in, shard=int, entry=str)
+        except Exception as error:  # pickle passes on the errors of any object.
+            cause = str(error).rpartition("WeightsUnpickler error: ")[2].strip().partition("\n")[0]
+            raise CheckpointError(f"state[{name!r}] cannot be saved: {cause}") from error
+        return data
+
+    def _tensor(self, lent: Collection[object] | None, t: Any) -> tuple[Any, ...] | None:
+        """Refers to a large plain tensor. Whoever loads the storages in `lent`, or all with None,
+        copies them, and so may get them mapped from the file."""
+        if not isinstance(t, torch.Tensor):
+            return None
+        expect_present(t, "a tensor", ValueError)
+        if type(t) is not torch.Tensor or t.layout != torch.strided or t.is_nested:
+            return None
+        self._seen.append(t)
+        storage, size = _storage_id(t), t.element_size()
+        is_special = t.is_quantized or t.is_conj() or t.is_neg() or vars(t)
+        if is_special or storage[1] < LEAST_SHARED_BYTES or not t.numel():
+            return None
+        begin = t.storage_offset() * size // _ALIGNMENT * _ALIGNMENT
+        end = (
+            t.storage_offset() + 1 + sum((n - 1) * s for n, s in zip(t.shape, t.stride()))
+        ) * size
+        i, _, first, last = self._spans.get(storage, (len(self._spans), t, begin, end))
+        self._spans[storage] = i, t, min(first, begin), max(last, end)
+        view = t.dtype, t.storage_offset(), (*t.shape,), t.stride(), t.requires_grad
+        return "tensor", i, *view, lent is None or storage in lent
+
+    def _hash(self, tensor: torch.Tensor) -> int:
+        """Hashes the elements in the order of their memory, once for each range of bytes."""
+        dense = local(tensor).detach()
+        is_packed = dense.stride() == torch.empty_like(dense, device="meta").stride()
+        flat = elements(dense if is_packed else dense.clone()).view(torch.uint8)
+        if (key := (flat.data_ptr(), flat.nbytes)) not in self._hashes:
+            # The tensor keeps its address from reuse.
+            self._hashes[key] = flat, hashes_of([flat], flat.device)[0]
+        return self._hashes[key][1]
+
+    def _description(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        state, keys = self._state, defaultdict(list)
+        trained = {memory_of(p.tensor): p for name in state.optimizers for p in state.trained(name)}
+        modules, ties = {}, {}
+        for name, value in values.items():
+            items = value.items() if isinstance(value, Mapping) else ()
+            held = {k: memory_of(t) for k, t in items if isinstance(k, str) and torch.is_tensor(t)}
+            is_trained = not trained.keys().isdisjoint(held.values())
+            if is_trained or name in state.modules or hasattr(value, "_metadata"):
+                modules[name] = (
+                    name not in state.modules,
+                    name not in state.modules and not is_trained,
+                )
+                first = {memory: key for key, memory in reversed(held.items())}
+                ties[name] = {key: first[at] for key, at in held.items() if first[at] != key}
+                for key, memory in held.items():
+                    keys[memory].append([name, key])
+        listed = {p for module in state.modules.values() for p in module.parameters()}
+        if others := [p for at, p in trained.items() if not (keys[at] or p.tensor in listed)]:
+            shapes = {local(p.tensor).shape for p in others}
+            saved = {self._hash(t) for t in self._seen if t.shape in shapes}
+            for p in (p for p in others if self._hash(p.tensor) not in saved):
                 raise CheckpointError(f"state lacks the trained '{p.name}'; add the model to it")
-        replica = state.optimizers[name]._replica
+        return {
+            "state": {name: i for i, name in enumerate(values)},
+            "shards": [[path, *box] for path, box, _ in self._shards],
+            "generators": generator_ids({n: v for n, v in values.items() if n not in modules}),
+            "node": state.leader._replica.ranks_per_node if state.leader else 1,
+            "modules": sorted(modules, key=modules.__getitem__),
+            "ties": ties,
+            "configs": {name: pretrained.config_of(each) for name, each in state.modules.items()},
+            "optimizers": {name: self._sets_of(name, keys) for name in state.optimizers},
+        }
+
+    def _sets_of(self, name: str, keys: Mapping[object, list[list[str]]]) -> dict[str, Any]:
+        """Tells the export which entries of the modules an optimizer trains, and how."""
+        optimizer = self._state.optimizers[name]
         sets = [
             [
                 [p.name, p.group, (Layer.UNKNOWN if p.tied else p.layer).name, keys[memory]]
-                for p, memory in ((p, _memory_of(local(p.tensor))) for p in each.parameters)
+                for p, memory in ((p, memory_of(p.tensor)) for p in each.parameters)
                 if not p.is_stand_in
             ]
-            for each in replica.parameter_sets
+            for each in optimizer._replica.parameter_sets
         ]
-        buckets = [each.engine.buckets for each in replica.parameter_sets]
-        return {"rule": state.optimizers[name]._rule, "sets": sets, "buckets": buckets}
+        buckets = [each.engine.buckets for each in optimizer._replica.parameter_sets]
+        return {"rule": optimizer._rule, "sets": sets, "buckets": buckets}

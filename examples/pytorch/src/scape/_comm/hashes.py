@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import numpy as np
 import torch
 
 from .. import _core
@@ -21,7 +22,8 @@ _ROUNDS = (30, 0xBF58476D1CE4E5B9 - (1 << 64)), (27, 0x94D049BB133111EB - (1 << 
 
 def _hash_on_host(tensor: torch.Tensor) -> torch.Tensor:
     flat = tensor.detach().resolve_conj().resolve_neg().contiguous()
-    data = flat.as_strided([flat.numel()], [1]).view(torch.uint8).numpy()
+    # numpy() would make the tensor unresizable for good.
+    data = np.from_dlpack(flat.as_strided([flat.numel()], [1]).view(torch.uint8))
     return torch.tensor(sum(_core.hash_blocks(data, len(data) + 1)) - (1 << 63), device="cpu")
 
 

@@ -34,15 +34,19 @@ def zero_bytes(size: int, device: torch.device) -> torch.Tensor:
 
 def host_copies(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     """Returns what `to("cpu", copy=True)` does for each dense tensor. Each copy has a storage of
-    its own, but their memory is freed together."""
-    offsets = [0, *accumulate(-(-each.nbytes // ALIGNMENT) * ALIGNMENT for each in tensors)]
+    its own. Those of a GPU's tensors are in the pinned memory that torch reuses."""
+    sizes = (0 if each.is_cuda else each.nbytes for each in tensors)
+    offsets = [0, *accumulate(-(-size // ALIGNMENT) * ALIGNMENT for size in sizes)]
     memory = _mapped(max(offsets[-1], 1))
 
     def copy(tensor: torch.Tensor, offset: int) -> torch.Tensor:
-        if tensor.numel() == 0:
-            return tensor.to("cpu", copy=True)
+        if tensor.is_cuda or tensor.numel() == 0:
+            return tensor.to("cpu", copy=True, non_blocking=True)
         flat = torch.frombuffer(memory, dtype=tensor.dtype, count=tensor.numel(), offset=offset)
         strides = torch.empty_like(tensor, device="meta").stride()
         return flat.as_strided(tensor.shape, strides).copy_(tensor)
 
-    return [*map(copy, tensors, offsets)]
+    copies = [*map(copy, tensors, offsets)]
+    for device in {each.device for each in tensors if each.is_cuda}:
+        torch.cuda.current_stream(device).synchronize()
+    return copies

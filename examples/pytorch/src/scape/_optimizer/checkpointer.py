@@ -33,7 +33,7 @@ from .._state.format import (
 )
 from .._state.load import SavedState
 from .._state.local import OverwriteWarning
-from .._state.lone_saves import Meeting, Part
+from .._state.lone_saves import Meeting, guarded
 from .._step.replica import Replica
 from .parameter_change import tensors_with_state, training_only
 from .training import Training, on_own_device
@@ -44,11 +44,16 @@ class Checkpointer:
 
     The argument `inherited` is torch.optim.Optimizer's method of the same name. It handles the
     parameter groups and the state-dict hooks.
+
+    Attributes:
+        when_valid: a load calls it on all ranks once the state is validated, before any change. If
+            it raises, the optimizer stays as it was.
     """
 
     def __init__(self, training: Training, on_load: Callable[[int | None], None]) -> None:
         self._training, self._on_load = training, on_load
         self._overwrite_warning: OverwriteWarning | None = None
+        self.when_valid: Callable[[], None] | None = None
 
     @property
     def _replica(self) -> Replica:
@@ -126,9 +131,9 @@ class Checkpointer:
                 self._training.follow_changes()
                 if whole := self._replica.saved.whole_state:
                     return {**whole}
-                if self._replica.replicas.size == 1:
+                if self._replica.replicas.size == 1 or self._replica.saved.is_consolidated:
                     return self._own_parts()
-                return Part(self._own_parts(), self._meeting("save"))
+                return guarded(self._own_parts(), self._meeting("save"))
             except PeerError as error:
                 # A peer can fail while we wait for the masks, a delayed step or the mean residual.
                 self._replica.interrupt(error)
@@ -150,7 +155,11 @@ class Checkpointer:
         expect_agreement([group], {"whether the state trains other parameters": differs})
         options, changes, factor = self._options_for(states, chosen)
         with training_only(training, chosen, options) if differs or changes else nullcontext():
-            self._restore(*self._validate(states if is_list else states[0], inherited, factor))
+            valid = self._validate(states if is_list else states[0], inherited, factor)
+            if self.when_valid is not None:
+                self.end_overwrite_warning()
+                self.when_valid()
+            self._restore(*valid)
         if not (differs or changes):
             training.options = options  # Only its `choices` can differ.
         if changes:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import torch
 
 from .._comm.collectives import maximum_over
+from .._state.in_flight import edit_flags
 from .._step.life_cycle import Status
 from .._step.worker import expect_no_capture
 from .._watch.weight_sample import Slot
@@ -20,7 +21,7 @@ def edited_tensors(training: Training) -> list[Slot]:
     """Collective. Returns the tensors that a script has written to since the last step, on any
     replica. Waits for the device."""
     replica, watch = training.replica, training.replica.edits.weights
-    flags = watch.edited().to(replica.replicas.carrier, torch.uint8)
+    flags = edit_flags(replica).to(replica.replicas.carrier, torch.uint8)
     # Under Join, the ranks get here at different times, and Join's end makes their weights equal.
     if (training.leader or training).attendance is None:
         maximum_over(replica.replicas.group, flags)

@@ -61,7 +61,7 @@ class FailedState(SavedState):
         what = "no rank's part is lost"
         if lost:
             what = f"the parts of ranks {lost} of {self._ranks} are lost, and their moments restart"
-        warnings.warn(f"scape: the state was saved after a failed step; {what}", stacklevel=2)
+        warnings.warn(f"scape: the state is of a job that has failed; {what}", stacklevel=2)
         return warning
 
     def _restore_turns(self) -> None:

@@ -43,7 +43,7 @@ from .saved_turns import DEFERRED, pack_deferred, turn_notes
 from .stored import Entry, in_memory
 
 KEY = "scape"
-_FAILED = "-failed"
+FAILED = "-failed"
 Parts = dict[str, Any]
 Notes = dict[str, Any]
 
@@ -134,7 +134,7 @@ def own_parts(
         _put_record(parts, record_key(rank, b), record)
     packed = bytearray(zlib.compress(json.dumps(notes).encode()))
     parts[f"{rank}-notes"] = torch.frombuffer(packed, dtype=torch.uint8).clone()
-    for key in [own_key.key, *([f"{rank}{_FAILED}"] if replica.interrupted else [])]:
+    for key in [own_key.key, *([f"{rank}{FAILED}"] if replica.interrupted else [])]:
         parts[key] = torch.zeros(1, dtype=torch.uint8, device="cpu")
     if (own := pack(replica.local)) is not None:
         parts[f"{rank}-local"] = own
@@ -198,7 +198,7 @@ def find_parts(state: dict[Any, Any]) -> Parts | None:
 
 def has_failed(keys: Iterable[str]) -> bool:
     """Whether one of the parts with these keys was saved after a failed step."""
-    return any(key.endswith(_FAILED) for key in keys)
+    return any(key.endswith(FAILED) for key in keys)
 
 
 def merged(state_dicts: Sequence[Any], replica: Replica) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any
 
 import torch
@@ -15,6 +16,13 @@ import torch
 from .._engine.parameter_set import Held
 from .._step.replica import Replica
 from .names import Match
+
+
+def edit_flags(replica: Replica) -> torch.Tensor:
+    """Returns, for each of the WeightWatch's slots, whether this rank's script has written to it
+    since the last step, which may have been before a save and a load. Waits for the device."""
+    flags, slots = replica.edits.weights.edited(), replica.edits.weights.slots
+    return flags | flags.new_tensor([slot in replica.saved.edited for slot in slots])
 
 
 def delay_notes(replica: Replica) -> dict[str, Any]:
@@ -27,6 +35,8 @@ def delay_notes(replica: Replica) -> dict[str, Any]:
         notes["in_flight"] = [each.in_flight() for each in sets if each.in_flight]
         if any(each.kept for each in sets):
             notes["cancelled"] = [sorted(each.kept) for each in sets]
+        if edited := [*compress(replica.edits.weights.slots, edit_flags(replica).tolist())]:
+            notes["edited"] = [[i for owner, i in edited if owner is each] for each in sets]
     if (delay := replica.delay) is not None:
         delay.note_accounted_for()
         notes["outcomes"] = [delay.sent.tolist(), delay.delivered.tolist()]
@@ -51,6 +61,8 @@ def restore_delay(
             parameter_set.in_flight = partial(Held, *lists)
             cancelled = notes["cancelled"][saved_set] if "cancelled" in notes else ()
             parameter_set.kept = {here[j] for j in cancelled if j in here}
+            edited = notes["edited"][saved_set] if "edited" in notes else ()
+            replica.saved.edited.update((parameter_set, here[j]) for j in edited if j in here)
     if (delay := replica.delay) is not None:
         delay.note_accounted_for()
         sent, delivered = notes.get("outcomes", (0, 0))

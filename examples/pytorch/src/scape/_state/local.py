@@ -26,7 +26,7 @@ from .packing import from_entry, to_entry
 Tensors = dict[str, torch.Tensor]
 
 
-def _persistent(model: torch.nn.Module | None) -> Tensors:
+def persistent_tensors(model: torch.nn.Module | None) -> Tensors:
     transient = {
         full_name(prefix, name)
         for prefix, module in (() if model is None else model.named_modules(remove_duplicate=False))
@@ -39,7 +39,7 @@ def own_tensors(rank_local: RankLocal, trained: Sequence[Parameter] = ()) -> Ten
     """The rank-local tensors that a checkpoint holds, each under one name."""
     own = rank_local.tensors(p.tensor for p in trained)
     names = {p.tensor: p.name for p in trained}
-    names.update({t: name for name, t in _persistent(rank_local.model).items() if t in own})
+    names.update({t: name for name, t in persistent_tensors(rank_local.model).items() if t in own})
     return {name: tensor for tensor, name in names.items()}
 
 
@@ -140,7 +140,7 @@ class LocalState:
             tensor.copy_(value)
 
     def restore_model(self, model: torch.nn.Module) -> None:
-        self.restore_values(_persistent(model))
+        self.restore_values(persistent_tensors(model))
 
 
 class OverwriteWarning:

@@ -32,18 +32,18 @@ class Meeting:
     def __init__(self, replicas: Communicator, occasion: object) -> None:
         group, link = replicas.group or dist.group.WORLD, link_of(replicas.group)
         self._store = c10d.store_of(group) if link is None else link.store
-        self._key, self._rank, self._size = f"scape {occasion}", replicas.rank, replicas.size
+        self._key, self.rank, self._size = f"scape {occasion}", replicas.rank, replicas.size
+
+    def arrive(self) -> None:
+        with suppress(dist.DistError):  # Rank 0 may have exited with the store.
+            if self._store.add(f"{self._key} {self.rank}", 1) == 1:
+                self._store.add(self._key, 1)
 
     def expect_all(self, what: str) -> None:
-        """On rank 0, raises RuntimeError if the other replicas do not call it too, in time. Those
-        wait for nobody, since a rank may save its part after another has failed unnoticed."""
-        if self._rank != 0:
-            with suppress(dist.DistError):  # Rank 0 may have exited with the store.
-                if self._store.add(f"{self._key} {self._rank}", 1) == 1:
-                    self._store.add(self._key, 1)
-            return
+        """Raises RuntimeError if the other replicas do not arrive in time."""
+        self.arrive()
         deadline = time.monotonic() + PATIENCE_SECONDS
-        while (count := 1 + self._store.add(self._key, 0)) < self._size:
+        while (count := self._store.add(self._key, 0)) < self._size:
             if time.monotonic() > deadline:
                 raise RuntimeError(
                     f"scape: only {count} of {self._size} ranks {what} within "
@@ -57,34 +57,40 @@ class Meeting:
 class Part(dict[str, Any]):
     """One rank's part of the state. Rank 0 can pickle it only if the other ranks pickle theirs."""
 
-    def __init__(self, entries: dict[str, Any], meeting: Meeting) -> None:
-        super().__init__(entries)
-        self._meeting = meeting
+    meeting: Meeting
 
     def expect_all_save(self) -> None:
-        self._meeting.expect_all("have saved their state_dict()")
+        self.meeting.expect_all("have saved their state_dict()")
+
+    def before_save(self) -> None:
+        """The other ranks write at once, since one may save after a failure it has not noticed."""
+        (self.meeting.arrive if self.meeting.rank else self.expect_all_save)()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        self.expect_all_save()
+        self.before_save()
         return OrderedDict, (), None, None, iter(self.items())
 
     def __copy__(self) -> Part:
-        return Part(self, self._meeting)
+        return type(self)(self)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Part:
-        return Part(copy.deepcopy({**self}, memo), self._meeting)
+        return type(self)(copy.deepcopy({**self}, memo))
+
+
+def guarded(entries: dict[str, Any], meeting: Meeting) -> dict[str, Any]:
+    """The class holds the meeting, because libraries rebuild a mapping by calling its type."""
+    return type("Part", (Part,), {"meeting": meeting})(entries)  # type: ignore[no-any-return]
 
 
 def guard_torch_save() -> None:
-    """Makes torch.save() raise before it empties the file, which may be the last checkpoint."""
+    """Makes a lone torch.save() raise, on rank 0 before it empties the last checkpoint's file."""
     wrap(Patch.SAVE, _save)
 
 
 def _save(save: Any, obj: object, *args: Any, **kwargs: Any) -> Any:
-    level = [obj]
+    level, parts = [obj], list[Part]()
     for _ in range(_MOST_LEVELS):  # A part that lies deeper raises only when it is pickled.
-        for part in (each for each in level if isinstance(each, Part)):
-            part.expect_all_save()
+        parts += (each for each in level if isinstance(each, Part))
         inner = (
             each.values() if isinstance(each, dict) else each
             for each in level
@@ -92,4 +98,10 @@ def _save(save: Any, obj: object, *args: Any, **kwargs: Any) -> Any:
         )
         children = (child for each in inner for child in islice(each, _MOST_CHILDREN))
         level = [*{id(child): child for child in children}.values()]
-    return save(obj, *args, **kwargs)
+    for part in parts:
+        part.before_save()
+    result = save(obj, *args, **kwargs)
+    for part in (each for each in parts if each.meeting.rank):
+        with suppress(dist.DistError):
+            part.expect_all_save()
+    return result

@@ -92,6 +92,8 @@ class SaveCache:
     whole_state: dict[str, Any] | None = None
     is_consolidated: bool = False  # This says on all ranks whether one has `whole_state`.
     residual_means: list[Any] = field(default_factory=list)
+    # A loaded state names the tensors, by set and index, that the script had edited when it saved.
+    edited: set[tuple[ParameterSet, int]] = field(default_factory=set)
 
 
 class Replica:

@@ -11,6 +11,9 @@ from operator import attrgetter, methodcaller
 from typing import Any
 
 import torch
+import torch.utils._pytree
+
+pytree = torch.utils._pytree  # walks nested containers
 
 # Autograd.
 current_graph_task = torch._C._current_graph_task_id  # returns -1 outside a backward pass

@@ -67,7 +67,8 @@ struct job {
       scape::checkpoint_directory(folder).save(optimizer.context(), optimizer, weights, residuals);
     });
     std::uintmax_t bytes = 0;
-    for (auto const& file : fs::directory_iterator(folder)) bytes += file.file_size();
+    for (auto const& file : fs::directory_iterator(folder))
+      bytes += file.is_regular_file() ? file.file_size() : 0;
     return per_parameter(static_cast<double>(bytes));
   }
   //! Prints the maxima over the ranks.

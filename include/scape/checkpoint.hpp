@@ -35,7 +35,8 @@ namespace scape {
 //! the optimizer's state. It is complete or not there, whatever happens while it is written. A set
 //! is complete when the files of all its ranks are there, so a rank that dies while it saves leaves
 //! the sets before untouched. An optimizer's first save() to the folder, and every load(),
-//! begins a run; files of two runs never make a set.
+//! begins a run; files of two runs never make a set. A run deletes only sets that have led to it.
+//! Once it has a complete set, all others move to the subfolder "superseded".
 //!
 //! Files "step-<s>.rank-<p>-of-<P>.scape", without a run, load too, and count as older than every
 //! run. Only a training that has loaded them prunes them.
@@ -65,9 +66,9 @@ class checkpoint_directory {
   //! Writes this rank's file of the optimizer's step, then deletes its files of sets that are no
   //! longer kept. Every rank calls it after the same step, and waits until the others have
   //! written theirs or failed to. Throws checkpoint_error, and every kept set is still there, if
-  //! the file cannot be written; and before that, if the folder cannot be read, or has a complete
-  //! set of a run that began no earlier than this one: then two trainings save there, or a newer
-  //! one has taken over. If a trained weight is NaN or infinite, or the ranks' trained weights
+  //! the file cannot be written; and before that, if the folder cannot be read, or another job has
+  //! it: one that has saved between this job's load() and its first save(), or one that has taken
+  //! over since. If a trained weight is NaN or infinite, or the ranks' trained weights
   //! differ, all ranks throw checkpoint_error before they touch the folder.
   //!
   //! With saved_residuals::mean the ranks average their residuals over the communicator first. The
@@ -107,21 +108,20 @@ class checkpoint_directory {
   //! optimizer, whatever its ranks, nodes and buckets; returns nothing if the folder has no
   //! checkpoint files, or only those of a first save that was interrupted. Collective: all ranks
   //! take the same set, or all throw checkpoint_error, and weights, optimizer and this object are
-  //! as they were: if the folder or a file cannot be read, or if no set can be used. Deletes
-  //! nothing but what killed processes had half written. Needs host memory for a second copy of
+  //! as they were: if the folder or a file cannot be read, or if no set can be used. It moves
+  //! and deletes nothing. Needs host memory for a second copy of
   //! this rank's state and shard of the weights. With `last`, for a training that goes back, only
   //! sets up to this step count. Changes in flight are applied here unless the next step is
   //! delayed. A set in "interrupted" comes first if it is the newest; the call then warns, and
   //! returns the ranks that are lost.
   //!
-  //! Once a set is loaded, complete sets that are newer move to the subfolder "superseded". Rank 0
-  //! warns of all that the call passes over.
+  //! Rank 0 warns of all that the call passes over. Going back takes effect with the next save().
   //!
   //! With checkpoint_disk::per_site, a set counts if the sites together have its files. Each site
-  //! offers its newest one, and that with the latest step is completed at all sites. A corrupt copy
-  //! is replaced from another site, with a warning. Sets that may be of a training that went on
-  //! apart move to "superseded" too. A set in "interrupted" is used only if the sites together have
-  //! all its ranks' files, or have no complete set.
+  //! offers its newest one, and that with the latest step is completed at all sites, unless a
+  //! rollback has abandoned it. A corrupt copy is replaced from another site, with a warning. A set
+  //! in "interrupted" is used only if the sites together have all its ranks' files, or have no
+  //! complete set.
   template <detail::library_optimizer Optimizer, detail::weights_range Weights>
   std::optional<loaded_checkpoint> load(typename Optimizer::context_type const& ctx,
                                         Optimizer& optimizer, Weights&& weights,

@@ -392,7 +392,8 @@ scape_status scape_get_report(scape_optimizer* optimizer, scape_report* report);
 //! Writes weights and optimizer state to a folder that all ranks share, unless checkpoint_per_site
 //! is set, and deletes all but one older checkpoint there. Call it between steps. It is collective,
 //! and blocks. Each rank writes its shard of the weights, so it returns SCAPE_BAD_CHECKPOINT
-//! on all ranks, and changes nothing, if their weights differ or one is NaN or infinite.
+//! on all ranks, and changes nothing, if their weights differ or one is NaN or infinite. It
+//! does the same if another job saves to the folder.
 scape_status scape_save(scape_optimizer* optimizer, char const* folder);
 
 //! Restores weights and optimizer state if the folder has a checkpoint, and sets *step to the next
@@ -400,7 +401,7 @@ scape_status scape_save(scape_optimizer* optimizer, char const* folder);
 //! Call it between steps. It is collective, and blocks.
 //!
 //! It warns if it passes over a newer checkpoint that is incomplete, or one that is corrupt, which
-//! it moves to the subfolder "superseded". It also warns if a damped matrix was saved in another
+//! the next save moves to "superseded". It also warns if a damped matrix was saved in another
 //! shape. If that matrix's rows and columns are swapped, it returns SCAPE_BAD_CHECKPOINT instead,
 //! unless allow_reshape is set or the files store no boost.
 scape_status scape_load(scape_optimizer* optimizer, char const* folder, int64_t* step);

@@ -5,6 +5,7 @@
 #include <sys/file.h>
 #include <unistd.h>
 #include <algorithm>
+#include <atomic>
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
@@ -61,6 +62,14 @@ std::map<std::string, std::string> files_in(fs::path const& folder) {
     files[entry.path().filename().string()] = content_of(entry.path());
   }
   return files;
+}
+
+//! Returns the contents of all files below `folder`, and an empty text for each subfolder.
+std::map<fs::path, std::string> tree_of(fs::path const& folder) {
+  std::map<fs::path, std::string> tree;
+  for (auto const& entry : fs::recursive_directory_iterator(folder))
+    tree[entry.path()] = entry.is_directory() ? "" : content_of(entry.path());
+  return tree;
 }
 
 template <class Rule>
@@ -142,18 +151,31 @@ TEST_CASE("a training goes back to a step that others have too") {
     r.train_and_save(6);
   });
   warning_log const log;
+  write(folder.path({1, 7, 5, 2}, 0) += ".tmp", "A killed process has left this.");
+  auto const before = tree_of(place.path);
   run([&](auto& r) {
     CHECK(r.load(5)->set.step == 5);
     CHECK(r.state() == at_five[r.rank]);
   });
-  CHECK(steps_in(folder) == std::vector<std::int64_t>{5});
-  CHECK(steps_in(checkpoint_directory(place.path / "superseded")) == std::vector<std::int64_t>{6});
   CHECK(warning_log::count("the files of step 6") == 1);
+  run([&](auto& r) { CHECK_FALSE(r.load(4)); });
+  run([&](auto& r) { CHECK(r.load()->set.step == 6); });
+  CHECK((tree_of(place.path) == before));
+
+  checkpoint_directory const superseded(place.path / "superseded");
+  auto const abandoned = folder.sets().back();
+  run([&](auto& r) {
+    CHECK(r.load(5)->set.step == 5);
+    r.train_and_save(6);
+  });
+  CHECK(steps_in(folder) == std::vector<std::int64_t>{5, 6});
+  CHECK(superseded.sets() == std::vector{abandoned});
   run([&](auto& r) {  // and if others have none
     CHECK_FALSE(r.load(4));
     r.train_and_save(3);
   });
-  CHECK(steps_in(folder) == std::vector<std::int64_t>{5, 2, 3});
+  CHECK(steps_in(folder) == std::vector<std::int64_t>{2, 3});
+  CHECK(steps_in(superseded) == std::vector<std::int64_t>{5, 6, 6});
 }
 
 TEST_CASE("what is being saved can be loaded") {
@@ -354,11 +376,21 @@ TEST_CASE("two trainings in one folder make no common set, and lose none") {
   CHECK(raises<checkpoint_error>([&] { late.save(); }, {"another training", "go on from it"}));
   CHECK(files_in(place.path) == before);
 
-  // Who continues takes over; the other one notices.
+  // A job that has saved since the other's load keeps the folder.
   CHECK(late.load()->set.step == 2);
-  late.train_and_save(3);
-  a.train(3);
-  CHECK(raises<checkpoint_error>([&] { a.save(); }, {"another training", "run-2-"}));
+  a.train_and_save(3);
+  CHECK(raises<checkpoint_error>([&] { late.train_and_save(3); }, {"another training", "run-1-"}));
+  a.train_and_save(4);
+
+  // Otherwise, who continues takes over, and the other cannot come back by beginning a new run.
+  CHECK(late.load()->set.step == 4);
+  late.train_and_save(5);
+  auto const taken = tree_of(place.path);
+  for (int const step : {4, 5, 5}) {
+    a.train(step);
+    CHECK(raises<checkpoint_error>([&] { a.save(); }, {"another training", "run-2-"}));
+  }
+  CHECK((tree_of(place.path) == taken));
 
   // Ranks of two trainings, one file each.
   temporary_folder const shared;
@@ -376,6 +408,23 @@ TEST_CASE("two trainings in one folder make no common set, and lose none") {
   CHECK(files.size() == 2);
   for (auto const& [name, content] : files) write(shared.path / name, content);
   CHECK(checkpoint_directory(shared.path).sets().empty());
+}
+
+TEST_CASE("of two jobs that begin to save at the same moment, at most one writes") {
+  for (int round = 0; round < 20; ++round) {
+    temporary_folder const place;
+    std::atomic<int> writers = 0;
+    thread_backend::ranks(2, [&](thread_communicator& both) {
+      self_communicator self;
+      lone_trainee r(self, {100, 1}, place.path);
+      CHECK_FALSE(r.load());
+      r.train(1);
+      meet(both);
+      if (message_of<checkpoint_error>([&] { r.save(); }).empty()) ++writers;
+    });
+    CHECK(writers <= 1);
+    CHECK(std::ssize(files_in(place.path)) == writers);
+  }
 }
 
 TEST_CASE("every rank finds the whole set as soon as its save returns") {
@@ -406,7 +455,7 @@ TEST_CASE("a set that others complete after a load is theirs") {
   CHECK_FALSE(r.load());
   write(late, content);
   r.train_and_save(4);
-  CHECK(folder.sets().front() == theirs);
+  CHECK(checkpoint_directory(place.path / "superseded").sets() == std::vector{theirs});
 }
 
 TEST_CASE("a failed first save leaves an empty folder, a lost file does not") {
@@ -623,11 +672,11 @@ TEST_CASE("half-written files go when nobody writes them, and links are not foll
   self_communicator self;
   lone_trainee r(self, {100, 1}, place.path);
   CHECK_FALSE(r.load());
+  r.train_and_save(1);
   CHECK_FALSE(fs::exists(left));
   CHECK_FALSE(fs::is_symlink(link));
   CHECK(fs::exists(written));
   ::close(writer);
-  r.train_and_save(1);
   r.train_and_save(2);
   CHECK_FALSE(fs::exists(written));
 

@@ -218,7 +218,7 @@ TEST_CASE("a training that is killed anywhere in a save continues to the same bi
       CHECK((killed ? WTERMSIG(status) == SIGKILL : status == 0));
       CHECK(train(place.path) == want);
       for (auto const& entry : std::filesystem::directory_iterator(place.path)) {
-        CHECK(entry.path().extension() == ".scape");
+        CHECK((entry.path().extension() == ".scape" || entry.is_directory()));
       }
       kills += killed ? 1 : 0;
     }

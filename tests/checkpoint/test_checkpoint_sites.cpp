@@ -245,10 +245,11 @@ TEST_CASE("sites resume together from the latest step that any of them has") {
       auto const loaded = m.load().value();
       CHECK(loaded.set.step == 5);
       CHECK(loaded.passed_over.find("step 4 at the site of rank 0") != std::string::npos);
+      m.save_at(6);
     });
     CHECK(warning_log::count("superseded") == 1);
     CHECK(d.steps('a', "superseded") == step_list{3, 4});
-    d.run("a", 0, [](member& m) { CHECK(m.resume() == 5); });
+    d.run("a", 0, [](member& m) { CHECK(m.resume() == 6); });
   }
   SUBCASE("both sites have gone on alone") {
     int restarts = 0;  // They give the runs of site b equal or higher numbers than that of site a.
@@ -264,13 +265,19 @@ TEST_CASE("sites resume together from the latest step that any of them has") {
         m.save_at(6);
       });
     }
-    d.run("aabb", 2, [&](member& m) { CHECK(m.resume() == 5 + restarts); });
+    d.run("aabb", 2, [&](member& m) {
+      CHECK(m.resume() == 5 + restarts);
+      m.save_at(7);
+    });
     CHECK(warning_log::count("superseded") == 1);
     CHECK(d.steps('a', "superseded") == step_list{4});
   }
   SUBCASE("a rollback sets later sets aside at every site") {
-    d.run("abc", 0, [](member& m) { CHECK(m.load(4).value().set.step == 2); });
-    for (auto const site : {'a', 'b', 'c'}) CHECK(d.files(site).size() == 4);
+    d.run("abc", 0, [](member& m) {
+      CHECK(m.load(4).value().set.step == 2);
+      m.save_at(3);
+    });
+    for (auto const site : {'a', 'b', 'c'}) CHECK(d.steps(site) == step_list{2, 3});
     CHECK(d.steps('b', "superseded") == step_list{5});
   }
   SUBCASE("a corrupt set is passed over, and its copies do not stay") {
@@ -282,22 +289,26 @@ TEST_CASE("sites resume together from the latest step that any of them has") {
     });
     CHECK(warning_log::count("resumes from step 2") == 1);
     CHECK(d.files('a').size() == 4);
-    CHECK(d.steps('b') == step_list{2});
-    CHECK(d.steps('b', "superseded") == step_list{5});
+    CHECK(d.steps('b') == step_list{2, 5});
   }
   SUBCASE("a site that has only waited keeps nothing of the run that the other has pruned") {
     d.run("bb", 2, [](member& m) {
       m.resume();
       m.save_at(6);
     });
-    d.run("aabb", 2, [](member& m) { CHECK(m.resume() == 6); });
+    d.run("aabb", 2, [](member& m) {
+      CHECK(m.resume() == 6);
+      m.save_at(7);
+    });
+    CHECK(d.steps('a') == step_list{6, 7});
     CHECK(d.steps('a', "superseded").empty());
     CHECK(warning_log::count() == 0);
   }
   SUBCASE("a missing file comes from another site") {
+    auto const want = d.files('a');
     fs::remove(d.newest('a', 3));
     d.run("ab", 0, [](member& m) { CHECK(m.load(2).value().set.step == 2); });
-    CHECK((d.files('a') == d.files('b')));
+    CHECK((d.files('a') == want));
   }
 }
 
@@ -318,6 +329,73 @@ TEST_CASE("a site that returns with fewer ranks and a lower run number keeps its
   CHECK(d.steps('b', "superseded") == step_list{3, 4});
   CHECK(d.steps('a', "superseded").empty());
   CHECK(warning_log::count("step 3 and step 4 at the site of rank 1") == 1);
+}
+
+TEST_CASE("a rollback holds when a site returns that has missed it") {
+  disks const d;
+  d.run("ab", 0, [](member& m) { m.save_at(2), m.save_at(6); });
+  std::int64_t saved = 3;
+  std::function<void(member&)> save = [](member& m) { m.save_at(3); };
+  auto const fail_at = [](member& m, std::int64_t step) {
+    m.train(step);
+    m.die_after(0);
+    CHECK(raises<peer_error>([&] { m.save(); }, {}));
+    m.save();
+  };
+  SUBCASE("and has waited") {}
+  SUBCASE("and has gone on, restarted and failed") {
+    for (int const step : {7, 8}) d.run("b", 0, [&](member& m) { m.resume(), m.save_at(step); });
+    d.run("bb", 0, [&](member& m) { m.resume(), fail_at(m, 9); });
+  }
+  SUBCASE("also if it was saved only after a failure") {
+    saved = 4;
+    save = [&](member& m) { fail_at(m, 4); };
+  }
+  warning_log const log;
+  d.run("aa", 0, [&](member& m) {
+    CHECK(m.load(5).value().set.step == 2);
+    save(m);
+  });
+  auto const abandoned = checkpoint_directory(d['b']).sets().back();
+  d.run("ab", 0, [&](member& m) {
+    CHECK(m.resume() == saved);
+    m.save_at(5);
+  });
+  CHECK(checkpoint_directory(d['b'] / "superseded").sets().back() == abandoned);
+  d.run("b", 0, [](member& m) { CHECK(m.resume() == 5); });
+}
+
+TEST_CASE("a job that starts anew keeps what a lost site has left incomplete") {
+  disks const d;
+  d.run("ab", 0, [](member& m) { m.save_at(3); });
+  auto const left = d.newest('a', 0);
+  fs::remove(d.newest('a', 1));
+  std::ofstream(d['a'] / "first-save-in-progress").flush();
+  warning_log const log;
+  d.run("ac", 0, [](member& m) {
+    CHECK(m.resume() == -1);
+    for (int const step : {2, 4, 6}) m.save_at(step);
+  });
+  CHECK(fs::exists(d['a'] / "superseded" / left.filename()));
+}
+
+TEST_CASE("of two halves that have regrouped apart, only one saves to a common folder") {
+  disks const d;
+  mortal_job first(1), second(1);
+  d.run("aa", 0, [&](member& m) {
+    m.folder = checkpoint_directory(d['a']);
+    m.save_at(2);
+    m.die_after(0);
+    CHECK(raises<peer_error>([&] { m.train(6); }, {}));
+    member alone(m.rank == 0 ? first : second, 0, 0, d['a']);
+    alone.folder = m.folder;
+    alone.take_over(&m);
+    if (m.rank == 0) alone.save_at(6);
+    m.barrier();
+    if (m.rank == 1)
+      CHECK(raises<checkpoint_error>([&] { alone.save_at(7); }, {"another training"}));
+  });
+  CHECK(d.steps('a') == step_list{2, 6});
 }
 
 TEST_CASE("a truncated file or a flipped bit at one site is named, and replaced from the other") {

@@ -294,7 +294,8 @@ double save_after_a_step(layout const& l, fs::path const& folder, saved_residual
     r.folder.save(r.ctx, r.optimizer, r.weights, residuals);
   });
   std::uintmax_t bytes = 0;
-  for (auto const& file : fs::directory_iterator(folder)) bytes += file.file_size();
+  for (auto const& file : fs::directory_iterator(folder))
+    bytes += file.is_regular_file() ? file.file_size() : 0;
   return static_cast<double>(bytes);
 }
 
@@ -336,7 +337,8 @@ TEST_CASE("a rank that reads other bytes than the one that checks the file is no
     temporary_folder const good, bad;
     save_after_a_step({256, 1}, good.path, residuals);
     fs::copy(good.path, bad.path);
-    std::fstream file(fs::directory_iterator(bad.path)->path());
+    checkpoint_directory const copy(bad.path);
+    std::fstream file(copy.path(copy.sets().at(0), 0));
     file.seekp(-10, std::ios::end).put('x').flush();  // the last weight's rest, which rank 1 takes
     thread_backend::ranks(2, [&](auto& comm) {
       flat_rig r(comm, {256, 2}, comm.rank() == 0 ? good.path : bad.path);

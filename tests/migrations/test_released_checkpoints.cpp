@@ -325,7 +325,7 @@ TEST_CASE("a training that continues a format 2 folder prunes it like its own se
     t.step_and_save(1);
     CHECK(t.load().value().set.step == f.calls + 2);
   });
-  CHECK(std::distance(fs::directory_iterator(f.copy.path), {}) == 2 * 2);
+  CHECK(std::distance(fs::directory_iterator(f.copy.path), {}) == 2 * 2 + 1);  // and "runs"
 }
 
 TEST_CASE("format 2 sets beside a training that restarted from step 0 are kept and reported") {

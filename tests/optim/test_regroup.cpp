@@ -609,7 +609,8 @@ void check_folder(sparse_optimizer_options const& o, int width) {
           [&](auto const& loaded, flat_seat& next, auto& directory) {
             CHECK((loaded.set.step == 2 && loaded.lost.empty()));
             CHECK(loaded.passed_over.find("interrupted") != std::string::npos);
-            for (int const step : {3, 4}) {
+            for (int const step : {3, 4, 5, 6}) {  // The files stay until their step is replaced.
+              CHECK(std::filesystem::exists(file));
               next.trains_until(step);
               directory.save(next.r.opt.context(), next.r.opt, next.r.weights);
             }

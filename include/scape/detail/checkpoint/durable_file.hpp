@@ -125,6 +125,17 @@ inline void create_if_missing(std::filesystem::path const& path) {
   if (!file && errno != EEXIST) throw_errno(errno);
 }
 
+[[nodiscard]] inline int open_folder(std::filesystem::path const& path) {
+  int const folder = ::open(path.empty() ? "." : path.c_str(), O_RDONLY | O_CLOEXEC);
+  if (folder < 0) throw_errno(errno);
+  return folder;
+}
+
+//! Makes the names in a folder durable. Some file systems have no way to do so.
+inline void sync_folder(descriptor const& folder) {
+  if (::fsync(folder.get()) != 0 && errno != EINVAL) throw_errno(errno);
+}
+
 //! A file that replaces `path` once it is complete. Until commit(), it is the locked file
 //! `path`.tmp, which the destructor deletes. A crash at any moment therefore leaves either the old
 //! file or the complete new one.
@@ -147,17 +158,10 @@ class durable_file {
   void commit() {
     if (::fsync(get()) != 0 || ::rename(temporary_.c_str(), path_.c_str()) != 0) throw_errno(errno);
     renamed_ = true;
-    // Some file systems have no way to flush a folder.
-    if (::fsync(folder_.get()) != 0 && errno != EINVAL) throw_errno(errno);
+    sync_folder(folder_);
   }
 
  private:
-  static int open_folder(std::filesystem::path const& path) {
-    int const folder = ::open(path.empty() ? "." : path.c_str(), O_RDONLY | O_CLOEXEC);
-    if (folder < 0) throw_errno(errno);
-    return folder;
-  }
-
   std::string path_, temporary_;
   descriptor folder_, file_;
   bool renamed_ = false;

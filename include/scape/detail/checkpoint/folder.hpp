@@ -19,6 +19,8 @@
 #include <scape/detail/checkpoint/interrupted_set.hpp>
 #include <scape/detail/checkpoint/listing.hpp>
 #include <scape/detail/checkpoint/report.hpp>
+#include <scape/detail/checkpoint/run_files.hpp>
+#include <scape/detail/checkpoint/superseded.hpp>
 
 namespace scape::detail {
 
@@ -43,15 +45,26 @@ struct checkpoint_folder {
   [[nodiscard]] std::filesystem::path file(checkpoint_set const& set, int rank) const {
     return path / checkpoint_file_name(set, rank);
   }
-  void expect_own(caller who, checkpoint_set const& set) const {
-    if (set.ranks == 0 || run.owns(set)) return;
+  [[noreturn]] void refuse_foreign(caller who, checkpoint_set const& set) const {
     fail_checkpoint(who, "'" + path.string() + "' holds a checkpoint of another training, " +
                              file(set, 0).filename().string() +
                              "; go on from it, or use a folder of its own");
   }
+  //! Throws if another job has taken the folder.
+  void expect_no_rival(caller who, checkpoint_listing const& there) const {
+    auto const rival =
+        rival_run(there.sets, there.records, run.record, run.is_recorded ? nullptr : &run.seen);
+    if (!rival) return;
+    fail_checkpoint(who, concat({"another training saves to '", path.string(), "', as run-",
+                                 rival->first, "-", rival->second,
+                                 "; stop one of the jobs and go on from the folder's newest "
+                                 "checkpoint, or give each job a folder of its own"}));
+  }
 
   [[nodiscard]] checkpoint_listing list(caller who) const {
-    return list_checkpoints(who, path, run);
+    auto there = list_checkpoints(who, path, run.record);
+    there.records = read_run_records(who, path);
+    return there;
   }
 
   //! Throws if the folder has checkpoint files but no complete set.
@@ -85,8 +98,30 @@ struct checkpoint_folder {
 
   //! Deletes this rank's share of the sets that are no longer kept, while `now` is being saved.
   void discard(caller who, checkpoint_files const& there, checkpoint_set const& now) const {
-    for (auto const& set : checkpoints_to_delete({{0, there}}, 0, run, keep, {&now, 1}))
+    files_by_site const sites{{0, there}};
+    for (auto const& set : retention(sites, run.records, run.record).to_delete(0, keep, {&now, 1}))
       remove_own_files(who, path, set, there.at(set));
+  }
+
+  //! Moves the sets that the run does not continue to "superseded", once it has a complete one.
+  void set_aside(checkpoint_files const& there) const {
+    files_by_site const sites{{0, there}};
+    checkpoint_files files;
+    for (auto const& set : retention(sites, run.records, run.record).to_set_aside(0))
+      files[set] = there.at(set);
+    move_checkpoints(path, superseded_folder(path), files);
+  }
+
+  //! Enters the run in the folder, which bars all earlier runs from saving. What those have saved
+  //! after failures, beyond the step to which this run goes back, moves to "superseded".
+  void record_run(caller who) const {
+    write_run_records(who, path, run.records);
+    checkpoint_files later;
+    for (auto const& each : list_interrupted(who, path)) {
+      if (each.set.step <= run.last || each.set.run >= run.record.number) continue;
+      for (auto const& [rank, named] : each.files) later[named].insert(rank);
+    }
+    move_checkpoints(interrupted_folder(path), interrupted_folder(superseded_folder(path)), later);
   }
 
   //! Lists the folder into `there` before a run begins, and reports the highest run number and the
@@ -97,8 +132,8 @@ struct checkpoint_folder {
                          interrupted_set* failure = nullptr) const {
     return attempt(checkpoint_outcome::failed, [&](checkpoint_report& r) {
       there = list(who);
-      for (auto const& name : there.unfinished) remove_abandoned(name);
       if (!there.sets.empty()) r.runs = there.sets.rbegin()->first.run;
+      if (!there.records.empty()) r.runs = std::max(r.runs, there.records.rbegin()->second.number);
       auto const interrupted = list_interrupted(who, path);
       if (!interrupted.empty()) r.runs = std::max(r.runs, interrupted.back().set.run);
       if (r.runs >= most_checkpoint_runs) {
@@ -106,7 +141,7 @@ struct checkpoint_folder {
             who, "'" + path.string() + "' has a file of run " + std::to_string(r.runs) +
                      ", the highest run number, after which none can come; use a new folder");
       }
-      if (auto const all = checkpoints_to_try({{0, there.sets}}, last); !all.empty())
+      if (auto const all = checkpoints_to_try({{0, there.sets}}, there.records, last); !all.empty())
         r.next = all.front();
       for (auto const& each : interrupted) {
         if (failure == nullptr || each.set.step > last || !each.follows(r.next)) continue;
@@ -116,13 +151,19 @@ struct checkpoint_folder {
       r.id = std::random_device()();
     });
   }
-  void begin_run(std::span<checkpoint_report const> ranks, checkpoint_listing const& there,
-                 checkpoint_set const& loaded, bool migrated) {
-    run = {.id = static_cast<std::uint32_t>(ranks[0].id),
-           .loaded = loaded,
-           .seen = there.sets,
-           .migrated = migrated};
-    for (auto const& rank : ranks) run.number = std::max(run.number, rank.runs + 1);
+  //! Begins a run in memory alone. `ranks` has all ranks' reports of scan(), and the other
+  //! arguments are those of next_run().
+  void begin_run(std::span<checkpoint_report const> ranks, files_by_site const& sites,
+                 run_records const& records, checkpoint_set const& parent, std::int64_t last) {
+    auto record = next_run(sites, records, static_cast<std::uint32_t>(ranks[0].id), parent, last);
+    // The listings of a shared folder may differ, and the ranks need one number.
+    record.number = 1 + std::ranges::max(ranks, {}, &checkpoint_report::runs).runs;
+    run = {.record = record,
+           .records = records,
+           .seen = union_of(sites),
+           .last = last,
+           .saved = parent.step - 1};
+    run.records[record.key()] = record;
   }
 };
 

@@ -5,8 +5,6 @@
 //! Names and lists checkpoint files.
 
 #include <algorithm>
-#include <charconv>
-#include <cstddef>
 #include <cstdint>
 #include <filesystem>
 #include <map>
@@ -28,6 +26,17 @@
 
 namespace scape::detail {
 
+//! A rank's knowledge of its run in one folder.
+struct checkpoint_run {
+  run_record record = {};
+  run_records records = {};                 //!< those of all sites when the run began, and its own
+  checkpoint_files seen = {};               //!< the files of all sites when the run began
+  std::int64_t last = any_checkpoint_step;  //!< the step to which the job has chosen to go back
+  std::int64_t saved = -1;                  //!< a save of this step or an earlier one ends the run
+  std::uint64_t job = 0;                    //!< the lineage's id of the ranks that saved last
+  bool is_recorded = false;                 //!< the folder has the record, from the first save on
+};
+
 //! An optimizer's run in each checkpoint folder. The optimizer stores this record, so that a newly
 //! constructed checkpoint_directory continues the same run.
 struct checkpoint_runs {
@@ -40,8 +49,6 @@ struct checkpoint_runs {
   if (!runs) runs = std::make_shared<checkpoint_runs>();
   return runs->by_folder[folder];
 }
-
-inline constexpr std::int64_t most_checkpoint_runs = std::int64_t{1} << 53;
 
 //! An empty file that exists until a folder's first set is complete. It distinguishes an
 //! interrupted first save, after which training starts anew, from a checkpoint that lost files.
@@ -60,11 +67,7 @@ inline constexpr std::string_view first_save_marker = "first-save-in-progress";
     std::string_view name) {
   auto rest = name;
   auto const take = [&rest](std::string_view prefix, auto& number) {
-    if (!rest.starts_with(prefix)) return false;
-    rest.remove_prefix(prefix.size());
-    auto const [end, error] = std::from_chars(rest.data(), rest.data() + rest.size(), number);
-    rest.remove_prefix(static_cast<std::size_t>(end - rest.data()));
-    return error == std::errc();
+    return take_number(rest, prefix, number);
   };
   checkpoint_set set;
   int rank = -1;
@@ -85,6 +88,7 @@ inline constexpr std::string_view first_save_marker = "first-save-in-progress";
 
 struct checkpoint_listing {
   checkpoint_files sets;
+  run_records records;                            //!< checkpoint_folder::list() fills this in
   std::vector<std::filesystem::path> unfinished;  //!< temporary files of other runs
   std::set<std::string> unusable;  //!< names that look like a checkpoint's but are part of no set
   bool first_save = false;         //!< first_save_marker exists
@@ -114,7 +118,7 @@ struct checkpoint_listing {
 //! checkpoint_error if the folder cannot be listed completely.
 [[nodiscard]] inline checkpoint_listing list_checkpoints(caller who,
                                                          std::filesystem::path const& folder,
-                                                         checkpoint_run const& run) {
+                                                         run_record const& run) {
   namespace fs = std::filesystem;
   checkpoint_listing result;
   std::error_code error;

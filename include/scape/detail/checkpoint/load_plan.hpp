@@ -2,11 +2,11 @@
 #pragma once
 
 //! @file
-//! What a load does to the folders, apart from reading: it offers one checkpoint after the other,
-//! and at the end sets aside and reports those that it has passed over.
+//! Offers a load one checkpoint after the other, and reports those that it has passed over.
 
 #include <cstdint>
 #include <optional>
+#include <span>
 #include <string>
 #include <utility>
 #include <vector>
@@ -25,20 +25,19 @@ class load_plan {
  public:
   //! With `sites`, the constructor is collective. `there` and `failure` are the results of
   //! checkpoint_folder::scan() up to step `last`. `folder` and `sites` must outlive the object.
-  load_plan(caller who, checkpoint_folder const& folder, std::optional<site_folders> const& sites,
+  load_plan(caller who, checkpoint_folder& folder, std::optional<site_folders> const& sites,
             checkpoint_listing there, interrupted_set failure, std::int64_t last)
       : who_(who),
         folder_(&folder),
-        sites_(sites ? &*sites : nullptr),
         there_(std::move(there)),
         failure_(std::move(failure)),
         last_(last) {
     if (sites) {
-      choice_.emplace(*sites, there_.sets, last);
+      choice_.emplace(*sites, there_, last);
       failure_ = choice_->interrupted().value_or(interrupted_set{});
     }
     folders_ = choice_ ? choice_->folders() : files_by_site{{0, there_.sets}};
-    untried_ = choice_ ? choice_->order() : checkpoints_to_try(folders_, last);
+    untried_ = choice_ ? choice_->order() : checkpoints_to_try(folders_, there_.records, last);
     offers_failure_ = !failure_.files.empty();
   }
 
@@ -56,64 +55,39 @@ class load_plan {
     is_interrupted_ = chosen.interrupted;
     if (!is_interrupted_) std::erase(untried_, chosen.next);
     // The files of a failed step name no run, so the newest complete set stands for theirs.
-    anchor_ = chosen.next.ranks > 0 ? chosen.next : failure_.set;
-    if (choice_) {
-      superseded().link();  // A copy would make this site's other sets look like predecessors.
-      is_interrupted_ ? choice_->fetch(failure_) : choice_->fetch(chosen.next);
-    }
+    parent_ = chosen.next;
+    if (choice_) is_interrupted_ ? choice_->fetch(failure_) : choice_->fetch(chosen.next);
     return is_interrupted_ ? failure_.set : chosen.next;
   }
   //! Undoes begin_attempt(), for a candidate that has proved unusable.
   void abandon_attempt() {
-    if (!choice_) return;
-    choice_->discard_copies();
-    // Another rank's copies may outlive a kill, so the links stay until the next collective.
-    sites_->meet();
-    superseded().unlink();
+    if (choice_) choice_->discard_copies();
   }
 
-  //! Ends a load whose last candidate was usable. It brings listing() up to date, and says in
-  //! `result` and in a warning what the load has passed over.
-  void finish(loaded_checkpoint& result) {
-    superseded().move();
-    set_aside_later_failures();
-    for (auto const& set : checkpoints_to_set_aside(folders_, site(), anchor_))
-      there_.sets.erase(set);  // The run then never deletes a file that could not be moved.
-    if (choice_ && !is_interrupted_) add_complete(there_.sets, result.set);
-    if (choice_) sites_->note_resumption(anchor_);
-
+  //! Ends a load whose last candidate was usable, and begins a run. `scans` has all ranks' reports
+  //! of checkpoint_folder::scan(). `result` and a warning say what the load has passed over.
+  void finish(std::span<checkpoint_report const> scans, loaded_checkpoint& result) const {
+    begin_run(scans, parent_);
     auto& text = result.passed_over;
     if (choice_) add_note(text, choice_->describe_skipped(result.set.step));
     if (!is_interrupted_) add_note(text, describe_incomplete(folders_, result.set, last_));
-    add_note(text, describe_superseded(folders_, anchor_));
+    add_note(text, describe_superseded(folders_, folder_->run));
     migrations::note_later_runless(
         there_.complete(last_), [&](auto const& set) { return folder_->file(set, 0); }, result);
     warn_of(result.set.step, text);
   }
   //! Ends a load that has found no checkpoint.
-  void finish_empty() const { warn_of(0, describe_incomplete(folders_, {}, last_)); }
+  void finish_empty(std::span<checkpoint_report const> scans) const {
+    begin_run(scans, {});
+    auto text = describe_incomplete(folders_, {}, last_);
+    add_note(text, describe_superseded(folders_, folder_->run));
+    warn_of(0, text);
+  }
 
  private:
-  [[nodiscard]] int site() const noexcept { return sites_ != nullptr ? sites_->site() : 0; }
-  //! The first rank of a site moves all files, because the others' listings may be later.
-  [[nodiscard]] bool moves_files() const noexcept { return who_.rank == site(); }
-  [[nodiscard]] caller alone() const noexcept { return {who_.operation, 0, 1}; }
-
-  [[nodiscard]] superseded_files superseded() const {
-    return {alone(), folder_->path, superseded_folder(folder_->path),
-            moves_files() ? files_to_set_aside(folders_, site(), anchor_) : checkpoint_files{}};
-  }
-  void set_aside_later_failures() const try {
-    if (!moves_files() || last_ == any_checkpoint_step) return;
-    checkpoint_files files;
-    for (auto const& each : list_interrupted(who_, folder_->path)) {
-      if (each.set.step <= last_) continue;
-      for (auto const& [rank, named] : each.files) files[named].insert(rank);
-    }
-    superseded_files(alone(), interrupted_folder(folder_->path),
-                     interrupted_folder(superseded_folder(folder_->path)), files)
-        .move();
-  } catch (checkpoint_error const&) {  // NOLINT(bugprone-empty-catch): the load has succeeded
+  void begin_run(std::span<checkpoint_report const> scans, checkpoint_set const& parent) const {
+    folder_->begin_run(scans, folders_, choice_ ? choice_->records() : there_.records, parent,
+                       last_);
   }
   void warn_of(std::int64_t step, std::string const& passed_over) const {
     if (who_.rank != 0 || passed_over.empty()) return;
@@ -122,15 +96,14 @@ class load_plan {
   }
 
   caller who_;
-  checkpoint_folder const* folder_;
-  site_folders const* sites_;
+  checkpoint_folder* folder_;
   checkpoint_listing there_;
   interrupted_set failure_;
   std::int64_t last_;
   std::optional<site_choice> choice_;
   files_by_site folders_;
   std::vector<checkpoint_set> untried_;
-  checkpoint_set anchor_;  // The sites set aside what does not lead to this set.
+  checkpoint_set parent_;  // A run that begins after the last attempt continues this set.
   bool offers_failure_ = false, is_interrupted_ = false;
 };
 

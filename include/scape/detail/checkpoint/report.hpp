@@ -30,6 +30,7 @@ struct checkpoint_report {
   std::uint64_t weights = 0;  // the hash of the weights that this rank is about to save from
   bool interrupted = false;   // a set saved after a failure should be tried before `next`
   bool regrouped = false;     // the ranks have changed since the run's last save
+  bool is_recorded = false;   // this rank's run has begun to save
   bool has_written = false;   // this rank's file of the new set exists
   saved_residuals residuals = saved_residuals::per_rank;
   checkpoint_disk disk = checkpoint_disk::shared;

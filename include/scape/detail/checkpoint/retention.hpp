@@ -199,8 +199,8 @@ class retention {
   //! Returns whether a killed save has left `set`, in a run of the history or in one that began
   //! there. What a rollback has abandoned does not count, since an absent site may complete it.
   [[nodiscard]] bool is_leftover(checkpoint_set const& set) const {
-    if (is_complete(set, all_.at(set)) || rollbacks_of(*records_, set) < history_.rollbacks())
-      return false;
+    if (set.run >= run_.number || is_complete(set, all_.at(set))) return false;
+    if (rollbacks_of(*records_, set) < history_.rollbacks()) return false;
     if (history_.passes_through(run_of(set))) return true;
     auto const found = records_->find(run_of(set));
     return found != records_->end() && found->second.parent.ranks > 0 &&

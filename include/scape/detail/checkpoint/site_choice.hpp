@@ -30,11 +30,14 @@ class site_choice {
  public:
   //! The constructor is collective. `there` has this rank's listing, and only sets up to step
   //! `last` count. `sites` must outlive the object.
-  site_choice(site_folders const& sites, checkpoint_files const& there, std::int64_t last)
+  site_choice(site_folders const& sites, checkpoint_listing const& there, std::int64_t last)
       : sites_(&sites),
-        files_(sites.inventory(there)),
+        records_(sites.all_records(there)),
+        // A site that has missed a rollback has failed on the abandoned branch.
+        files_(
+            sites.inventory(there.sets, most_rollbacks(there.records) >= most_rollbacks(records_))),
         folders_(sites.by_site(files_)),
-        order_(checkpoints_to_try(folders_, last)) {
+        order_(checkpoints_to_try(folders_, records_, last)) {
     checkpoint_files interrupted;
     for (auto const& file : files_) {
       if (file.kind == site_file::interrupted) interrupted[file.set].insert(file.rank);
@@ -53,6 +56,7 @@ class site_choice {
 
   //! Returns the sites' folders as they were before any copy.
   [[nodiscard]] files_by_site const& folders() const noexcept { return folders_; }
+  [[nodiscard]] run_records const& records() const noexcept { return records_; }
   [[nodiscard]] std::vector<checkpoint_set> const& order() const noexcept { return order_; }
   //! Returns the set that was saved after a failure, if that is to be tried first.
   [[nodiscard]] std::optional<interrupted_set> const& interrupted() const noexcept {
@@ -125,6 +129,7 @@ class site_choice {
   }
 
   site_folders const* sites_;
+  run_records records_;
   std::vector<site_file> files_;
   files_by_site folders_;
   std::vector<checkpoint_set> order_;

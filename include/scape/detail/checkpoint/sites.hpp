@@ -15,6 +15,7 @@
 #include <span>
 #include <string>
 #include <system_error>
+#include <type_traits>
 #include <utility>
 #include <vector>
 
@@ -65,8 +66,7 @@ namespace scape::detail {
 
 //! A file in one site's folder.
 struct site_file {
-  //! An empty file of the kind `resumed` names a set from which the site has once gone on.
-  enum subfolder : std::uint8_t { regular, interrupted, resumed };
+  enum subfolder : std::uint8_t { regular, interrupted };
 
   checkpoint_set set;
   std::int64_t bytes = 0;
@@ -93,10 +93,6 @@ class site_folders {
     return {net_.who.operation, static_cast<int>(std::count(first, first + net_.who.rank, site())),
             static_cast<int>(std::ranges::count(site_of_, site()))};
   }
-  //! Collective. Returns once all ranks have called it.
-  void meet() const {
-    net_.on_all([] {});
-  }
 
   //! Collective. Completes the set `now` at every site, after each rank has written its own file.
   //! A rank that could not passes its `failure`, and throws it; the others throw checkpoint_error.
@@ -119,17 +115,28 @@ class site_folders {
   //! Collective. Returns the files that list() has returned on all ranks.
   template <class List>
   [[nodiscard]] std::vector<site_file> gather_files(List const& list) const {
-    std::vector<site_file> own;
-    auto const counts = net_.ask_all([&] { return std::ssize(own = list()); });
-    own.resize(at(std::ranges::max(counts)));
-    if (own.empty()) return own;
-    auto all = net_.gather(own);
+    auto all = gather_padded(list);
     std::erase_if(all, [](site_file const& file) { return file.site < 0; });
     return all;
   }
-  //! Collective. Returns the files of all sites, of every kind. `there` has this rank's listing of
-  //! its folder.
-  [[nodiscard]] std::vector<site_file> inventory(checkpoint_files const& there) const {
+  //! Collective. Returns the records of all sites. `there` is this rank's listing of its folder.
+  [[nodiscard]] run_records all_records(checkpoint_listing const& there) const {
+    auto const list = [&] {
+      std::vector<run_record> own;
+      if (net_.who.rank != site()) return own;
+      for (auto const& entry : there.records) own.push_back(entry.second);
+      return own;
+    };
+    run_records records;
+    for (auto const& run : gather_padded(list)) {
+      if (run.number > 0) records.emplace(run.key(), run);
+    }
+    return records;
+  }
+  //! Collective. Returns the files of all sites. `there` has this rank's listing of its folder.
+  //! The files that this site has saved after failures count only `with_interrupted`.
+  [[nodiscard]] std::vector<site_file> inventory(checkpoint_files const& there,
+                                                 bool with_interrupted) const {
     auto const local = in_site();
     return gather_files([&] {
       std::vector<site_file> own;
@@ -141,7 +148,7 @@ class site_folders {
         }
       };
       add(there, site_file::regular);
-      for (auto const kind : {site_file::interrupted, site_file::resumed})
+      if (auto const kind = site_file::interrupted; with_interrupted)
         add(list_checkpoints(net_.who, folder_of(kind), {}).sets, kind);
       return own;
     });
@@ -152,17 +159,8 @@ class site_folders {
     for (auto const each : site_of_) folders.try_emplace(each);
     for (auto const& file : files) {
       if (file.kind == site_file::regular) folders[file.site][file.set].insert(file.rank);
-      if (file.kind == site_file::resumed) folders[file.site].try_emplace(file.set);
     }
     return folders;
-  }
-  //! Records that this site goes on from `set`. A site that returns after the set's run has been
-  //! pruned here can then tell that its own files of that run are predecessors.
-  void note_resumption(checkpoint_set const& set) const try {
-    if (net_.who.rank != site()) return;
-    std::filesystem::create_directories(folder_of(site_file::resumed));
-    create_if_missing(folder_of(site_file::resumed) / checkpoint_file_name(set, 0));
-  } catch (std::system_error const&) {  // NOLINT(bugprone-empty-catch): more is then set aside
   }
 
   //! Collective. Copies each of `files` once to every site that lacks it, and returns the paths
@@ -195,9 +193,17 @@ class site_folders {
     std::size_t turn = 0;
   };
 
+  //! Collective. Returns the values that list() has returned on all ranks, and default ones.
+  template <class List>
+  [[nodiscard]] std::invoke_result_t<List> gather_padded(List const& list) const {
+    std::invoke_result_t<List> own;
+    auto const counts = net_.ask_all([&] { return std::ssize(own = list()); });
+    own.resize(at(std::ranges::max(counts)));
+    return own.empty() ? own : net_.gather(own);
+  }
+
   [[nodiscard]] std::filesystem::path folder_of(site_file::subfolder kind) const {
-    if (kind == site_file::regular) return folder_;
-    return kind == site_file::interrupted ? interrupted_folder(folder_) : folder_ / "resumed";
+    return kind == site_file::interrupted ? interrupted_folder(folder_) : folder_;
   }
   [[nodiscard]] std::filesystem::path path_of(site_file const& file) const {
     return folder_of(file.kind) / checkpoint_file_name(file.set, file.rank);

@@ -145,7 +145,8 @@ class directory_call {
   //! Collective. Throws on every rank unless all see a file that rank 0 makes for a moment.
   void expect_shared() const {
     auto& run = folder_->run;
-    auto const mark = folder_->file({run.number, 0, run.id, who_.size}, 0).string() + ".tmp";
+    auto const mark =
+        folder_->file({run.record.number, 0, run.record.id, who_.size}, 0).string() + ".tmp";
     std::optional<descriptor> held;  // The next run removes the file if this process dies.
     auto const forget = [&] {
       std::error_code ignored;

@@ -25,7 +25,7 @@ template <class Optimizer>
 void start_without_checkpoint(directory_call<Optimizer> const& call, load_plan const& plan,
                               std::span<checkpoint_report const> first,
                               std::span<checkpoint_report const> ranks,
-                              std::string const& passed_over, std::int64_t last) {
+                              std::string const& passed_over) {
   auto const who = call.who();
   auto& folder = call.folder();
   for (auto const& rank : ranks) {
@@ -35,12 +35,9 @@ void start_without_checkpoint(directory_call<Optimizer> const& call, load_plan c
   }
   if (!passed_over.empty()) fail_checkpoint(who, "no checkpoint can be used; " + passed_over);
   call.on_all([&](checkpoint_report&) { folder.expect_usable_or_empty(who, plan.listing()); });
-  // A run deletes only what it has seen, so sets after step `last` stay.
-  folder.begin_run(first, last == any_checkpoint_step ? plan.listing() : checkpoint_listing{}, {},
-                   false);
+  plan.finish_empty(first);
   if (call.disk() == checkpoint_disk::shared) call.expect_shared();
   call.stored_run() = folder.run;
-  plan.finish_empty();
 }
 
 template <class Optimizer, class Weights>
@@ -86,13 +83,12 @@ std::optional<loaded_checkpoint> load_newest(directory_call<Optimizer> const& ca
     call.between_replicas([&] { staged.all_gather(who, ctx, *call.state().comm, runs_of(all)); });
     internals::gather_in_node(call.optimizer(), ctx, all);
     if (!call.state().delays()) call.optimizer().deliver(ctx, weights);
-    plan.finish(result);
-    folder.begin_run(first, plan.listing(), result.set, migrations::is_runless(result.set));
+    plan.finish(first, result);
     call.stored_run() = folder.run;
     result.lost = call.loader_of(*state).lost_ranks();
     return result;
   }
-  start_without_checkpoint(call, plan, first, ranks, result.passed_over, last);
+  start_without_checkpoint(call, plan, first, ranks, result.passed_over);
   return std::nullopt;
 }
 

@@ -24,24 +24,19 @@
 
 namespace scape::detail {
 
-//! Returns the set from which ranks that begin a run without a load go on, and notes in `folders`
-//! which sites were in its run. `met` has each rank's last run, and `now` is of the newest of them.
-[[nodiscard]] inline checkpoint_set predecessor_of(files_by_site& folders,
-                                                   site_folders const& sites,
+//! Returns the set from which ranks that begin a run at `step`, without a load, go on. `met` has
+//! each rank's last run, and `newest` is the newest of them. If the ranks have saved in runs that
+//! went on apart, the files do not say whose weights have prevailed, and the result is no set.
+[[nodiscard]] inline checkpoint_set predecessor_of(run_records const& records,
                                                    std::span<checkpoint_report const> met,
-                                                   checkpoint_set const& now) {
-  for (std::size_t rank = 0; rank < met.size(); ++rank) {
-    if (is_same_run(met[rank].next, now)) folders[sites.site_of(rank)].try_emplace(now);
-  }
-  for (std::size_t rank = 0; rank < met.size(); ++rank) {
-    auto const& own = met[rank].next;
-    if (own.run == 0 || is_same_run(own, now)) continue;
-    // The sites have trained apart, and the files do not say whose weights have prevailed.
-    if (std::ranges::any_of(checkpoints_to_set_aside(folders, sites.site_of(rank), now),
-                            [&](checkpoint_set const& set) { return is_same_run(set, own); }))
-      return {most_checkpoint_runs, now.step, 0, now.ranks};
-  }
-  return now;
+                                                   checkpoint_set const& newest,
+                                                   std::int64_t step) {
+  checkpoint_set const parent{newest.run, step, newest.id, 1};
+  run_history const history(records, {.number = newest.run + 1, .parent = parent});
+  bool const were_apart = std::ranges::any_of(met, [&](checkpoint_report const& rank) {
+    return rank.is_recorded && run_of(rank.next) != run_of(newest) && !history.contains(rank.next);
+  });
+  return newest.run == 0 || were_apart ? checkpoint_set{} : parent;
 }
 
 //! Saves a healthy optimizer. Weights is a pointer or a tensor table.
@@ -55,14 +50,17 @@ class whole_save {
   //! Collective. The optimizer's hasher must have been started on the weights.
   void run(saved_residuals residuals) {
     auto& run = folder_->run;
-    if (run.number == 0) run = call_->stored_run();
+    if (run.record.number == 0) run = call_->stored_run();
     auto const met = meet(residuals);  // It waits for the stream.
     expect_sound_weights();
-    join_runs(met);
     if (residuals == saved_residuals::mean) average_residuals();
     sites_ = call_->sites_of(met);
-    now_ = {run.number, call_->optimizer().calls(), run.id, who_.size};
-    if (now_.run == 0 || now_.step <= run.saved) begin_run(met);  // It is new, or has gone back.
+    auto const step = call_->optimizer().calls();
+    bool const regrouped = have_regrouped(met);
+    if (regrouped || run.record.number == 0 || step <= run.saved)
+      begin_run(met, step, regrouped ? any_checkpoint_step : step);
+    if (!run.is_recorded) claim_folder();
+    now_ = {run.record.number, step, run.record.id, who_.size};
     run.saved = now_.step;  // All ranks note it, also where the save fails.
     run.job = call_->state().origin.job;
     call_->stored_run() = run;
@@ -99,10 +97,10 @@ class whole_save {
     auto const& run = folder_->run;
     report own;
     own.residuals = residuals;
-    own.next = {run.number, run.saved, run.id};
-    // Sites that go on apart would otherwise give different files the same names.
-    own.regrouped =
-        call_->disk() == checkpoint_disk::per_site && run.job != call_->state().origin.job;
+    own.next = {run.record.number, run.saved, run.record.id};
+    own.is_recorded = run.is_recorded;
+    // Ranks that go on apart would otherwise give different files the same names.
+    own.regrouped = run.job != call_->state().origin.job;
     auto ranks = call_->meet(own);
     for (auto const& rank : ranks) {
       expect(rank.residuals == residuals, who_,
@@ -125,15 +123,11 @@ class whole_save {
     }));
   }
 
-  //! Makes ranks that have regrouped from different runs begin the next one together.
-  void join_runs(std::span<report const> met) const {
-    auto const [oldest, newest] = std::ranges::minmax(met, {}, &report::next);
-    bool const apart = oldest.next < newest.next || std::ranges::any_of(met, &report::regrouped);
-    if (call_->state().origin.generation == 0 || !apart) return;
-    folder_->run = checkpoint_run{.number = newest.next.run,
-                                  .id = newest.next.id,
-                                  .migrated = folder_->run.migrated,
-                                  .saved = any_checkpoint_step};
+  //! Returns whether the ranks have changed since their last save.
+  [[nodiscard]] bool have_regrouped(std::span<report const> met) const {
+    return call_->state().origin.generation > 0 &&
+           std::ranges::any_of(
+               met, [&](report const& rank) { return rank.regrouped || rank.next != met[0].next; });
   }
 
   //! Collective. A round is about as long as a sparse step's message, which the link has carried.
@@ -147,55 +141,49 @@ class whole_save {
     });
   }
 
-  //! Collective. Gives `now_` a new run.
-  void begin_run(std::span<report const> met) {
+  //! Collective. Begins a run at `step` without a load. `last` is the argument of next_run().
+  void begin_run(std::span<report const> met, std::int64_t step, std::int64_t last) {
+    auto const newest = std::ranges::max(met, {}, &report::next).next;
+    auto const& run = folder_->run;
+    if (newest.run > 0) {
+      call_->on_all([&](report&) {
+        if (!run.record.owns(newest)) return;
+        folder_->expect_no_rival(who_, folder_->list(who_));
+        if (!run.is_recorded) folder_->record_run(who_);  // It links the new run to the load.
+      });
+    }
     checkpoint_listing there;
     auto const ranks = call_->gather_reports(folder_->scan(who_, there));
-    if (now_.run == 0) {
-      for (auto const& rank : ranks) {
-        // Without a run in the names, only a later step reveals another training.
-        if (migrations::is_runless(rank.next) && rank.next.step <= now_.step) continue;
-        folder_->expect_own(who_, rank.next);
-      }
-    } else {
-      keep_superseded(met, there.sets);
+    for (auto const& rank : ranks) {
+      // Without a run in the names, only a later step reveals another training.
+      if (migrations::is_runless(rank.next) && rank.next.step <= step) continue;
+      if (newest.run == 0 && rank.next.ranks > 0) folder_->refuse_foreign(who_, rank.next);
     }
-    auto const sets = there.complete();
-    auto const later = std::ranges::lower_bound(sets, now_);
-    folder_->begin_run(ranks, there, later == sets.begin() ? checkpoint_set{} : *std::prev(later),
-                       folder_->run.migrated);
+    auto const records = sites_ ? sites_->all_records(there) : there.records;
+    auto const folders = sites_ ? sites_->by_site(sites_->inventory(there.sets, false))
+                                : files_by_site{{0, there.sets}};
+    folder_->begin_run(ranks, folders, records, predecessor_of(records, met, newest, step), last);
     if (!sites_) call_->expect_shared();
-    now_.run = folder_->run.number;
-    now_.id = folder_->run.id;
+    if (auto const text = describe_superseded(folders, run); who_.rank == 0 && !text.empty())
+      warn(who_, concat({"training goes on from step ", step, ": ", text}));
   }
 
-  //! Collective. Links the sets that the new run does not continue into "superseded". They also
-  //! stay in the folder until they are pruned, so that a site always has a set to restart from.
-  void keep_superseded(std::span<report const> met, checkpoint_files const& there) const {
-    files_by_site folders{{0, there}};
-    auto from = now_;
-    if (sites_) {
-      folders = sites_->by_site(sites_->inventory(there));
-      from = predecessor_of(folders, *sites_, met, now_);
-    } else {
-      folders[0].try_emplace(now_);
-    }
-    superseded_files const files(in_site(), folder_->path, superseded_folder(folder_->path),
-                                 files_to_set_aside(folders, sites_ ? sites_->site() : 0, from));
-    if (!files.link()) files.move();
-    if (sites_ && from == now_) sites_->note_resumption(now_);
-    if (auto const text = describe_superseded(folders, from); who_.rank == 0 && !text.empty())
-      warn(who_, concat({"training goes on from step ", now_.step, ": ", text}));
-    call_->gather_reports({});  // No rank writes before all have kept their share.
+  //! Collective. Records the run before its first file, unless another job has the folder. Of two
+  //! jobs that do so at once, at least one then finds the other's record in write_file().
+  void claim_folder() const {
+    call_->stored_run() = folder_->run;  // After a failure, the record must not seem a rival's.
+    call_->on_all([&](report&) { folder_->expect_no_rival(who_, folder_->list(who_)); });
+    call_->on_all([&](report&) {
+      if (in_site().rank == 0) folder_->record_run(who_);
+    });
+    folder_->run.is_recorded = true;
   }
 
   //! Writes this rank's file. Returns what the folder had before, and whether it has the marker of
   //! a first save.
   [[nodiscard]] checkpoint_listing write_file() const {
     auto there = folder_->list(who_);
-    for (auto const& set : there.complete()) {
-      if (set.run >= folder_->run.number) folder_->expect_own(who_, set);
-    }
+    folder_->expect_no_rival(who_, there);
     for (auto const& name : there.unfinished) remove_abandoned(name);
     // What failed saves have left goes first, which makes room and keeps the folder bounded.
     folder_->discard(in_site(), there.sets, now_);
@@ -215,12 +203,17 @@ class whole_save {
   //! Deletes what the complete new set has replaced. `there` is the result of write_file().
   void prune(checkpoint_listing& there) const {
     if (there.first_save) folder_->end_first_save(who_);
-    auto const before = there.complete();
+    auto before = there.complete();
     add_complete(there.sets, now_);
     folder_->discard(in_site(), there.sets, now_);
-    if (in_site().rank != 0 || before.empty()) return;
-    remove_interrupted(who_, folder_->path,
-                       [&](interrupted_set const& set) { return !set.follows(before.back()); });
+    if (in_site().rank != 0) return;
+    folder_->set_aside(there.sets);
+    run_history const history(folder_->run.records, folder_->run.record);
+    std::erase_if(before, [&](checkpoint_set const& set) { return !history.contains(set); });
+    if (before.empty()) return;
+    remove_interrupted(who_, folder_->path, [&](interrupted_set const& each) {
+      return each.set.step <= before.back().step;
+    });
   }
 
   directory_call<Optimizer> const* call_;
@@ -250,13 +243,18 @@ void save_interrupted(directory_call<Optimizer> const& call, Weights const& weig
   auto const reached = halt(who, state, call.ctx());
   auto const all = runs_of(call.template checked_weights<false>(weights));
   expect_finite_weights(who, state.model(), state.where.runs, all, copy);
-  if (folder.run.number == 0) folder.run = call.stored_run();
-  if (folder.run.number == 0 && state.origin.generation == 0) {
+  auto& run = folder.run;
+  if (run.record.number == 0) run = call.stored_run();
+  if (run.record.number > 0) {
+    folder.expect_no_rival(who, folder.list(who));
+    if (!run.is_recorded) folder.record_run(who);
+  } else if (state.origin.generation == 0) {
     for (auto const& set : folder.list(who).complete()) {
-      if (!migrations::is_runless(set) || set.step > reached.calls()) folder.expect_own(who, set);
+      if (!migrations::is_runless(set) || set.step > reached.calls())
+        folder.refuse_foreign(who, set);
     }
   }
-  checkpoint_set const now{std::max<std::int64_t>(folder.run.number, 1), reached.calls(),
+  checkpoint_set const now{std::max<std::int64_t>(run.record.number, 1), reached.calls(),
                            static_cast<std::uint32_t>(state.origin.job), who.size};
   write_rank_file(who, interrupted_folder(folder.path), now, [&](std::ostream& out) {
     write_part(who, out, state.where.part);

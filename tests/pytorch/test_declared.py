@@ -149,7 +149,7 @@ def tied_tensors():
             model, _ = run(12, **mode, **SPARSE, wire="float4")
         assert equal_in(stages, model["embedding"])
 
-    with one_warning("different 'embedding', which are tied", "sum their gradients"):
+    with pytest.raises(RuntimeError, match="different 'embedding', which are tied.* sum their"):
         run(2, sums=False)
     with pytest.raises(ValueError, match="must be in pipeline_group"):
         ours(model, process_group=replicas, tied={stages: "embedding"})

@@ -183,7 +183,7 @@ def differing_between_audits():
         train(model, optimizer, [5])
         group["lr"] /= 1 + dist.get_rank()
         train(model, optimizer, [6, 7])
-    with one_warning("lr of group 0"):
+    with pytest.raises(RuntimeError, match="lr of group 0"):
         train(model, optimizer, [8])
 
 

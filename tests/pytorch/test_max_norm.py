@@ -5,6 +5,7 @@ import machine
 import pytest
 import scape
 import torch
+import torch.distributed as dist
 from reference import batch, equal_on_all_ranks, scape_warnings, train
 from test_edited_weights import DAMPED, NODES, OVERLAP
 from torch import nn
@@ -30,10 +31,8 @@ def trains(options, steps):
     """The engines compare the ranks' weights at the start, after a load and for a new density."""
     model = Recommender()
     tables = {"params": [model.users.weight, model.items.weight]}
-    if "model" in options:  # which would show the tables
-        tables["damping"] = 0
     groups = [tables, {"params": model.score.parameters()}]
-    optimizer = scape.SparseAdamW(groups, 3e-2, **{"model": model, **DAMPED, **options})
+    optimizer = scape.SparseAdamW(groups, 3e-2, model=model, **{**DAMPED, **options})
     first = model.loss(0)
     with scape_warnings() as texts:
         train(model, optimizer, steps, Recommender.loss)
@@ -55,18 +54,22 @@ def test_it_trains_without_a_warning(ranks, count, options, steps):
     assert not any(ranks(count, trains, options, steps))
 
 
-def other_differences():
+def undeclared():
     model = Recommender()
-    optimizer = scape.SparseAdamW(model.parameters(), **DAMPED)
-    model.score.weight.data += batch(0)[:8, :16]
-    with pytest.raises(RuntimeError, match="the ranks have different"):
-        train(model, optimizer, 1, Recommender.loss)
+    with pytest.raises(RuntimeError, match="different '0.0', '0.1'.* pass the model as model="):
+        train(model, scape.SparseAdamW(model.parameters(), **DAMPED), 1, Recommender.loss)
+
+    model = Recommender()
+    optimizer = scape.SparseAdamW(model.parameters(), model=model, **DAMPED)
+    train(model, optimizer, 5, Recommender.loss)
+    model.score.weight.data *= 1 + dist.get_rank()  # Its rows differ only in their lengths too.
+    with pytest.raises(RuntimeError, match="the ranks have different 'score.weight'"):
+        train(model, optimizer, 8, Recommender.loss)
 
 
 @pytest.mark.gloo_only("the tables are broadcast like the initial weights")
-def test_without_the_model(ranks):
-    assert ranks(2, trains, {"model": None}, 6) == [[], []]
-    ranks(2, other_differences)
+def test_only_a_declared_table_may_differ(ranks):
+    ranks(2, undeclared)
 
 
 def sharded():

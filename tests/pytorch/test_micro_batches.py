@@ -452,7 +452,7 @@ def refusals():
         kept = optimizer.micro_batches(2, [1, 1])
         loss(model, next(kept)).backward()
         optimizer.step()
-    with one_warning("division of micro-batches differs"):
+    with pytest.raises(RuntimeError, match="division of micro-batches differs"):
         for step in range(3):
             step_with(optimizer, model, step, 4 + 2 * dist.get_rank())
     synced = nn.SyncBatchNorm(4).to(machine.device())

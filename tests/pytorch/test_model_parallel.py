@@ -178,7 +178,7 @@ def fsdp2_misuse(folder):
 
     model = mlp()
     fully_shard(model, mesh=mesh["fsdp"], ignored_params={model[2].bias})
-    with one_warning("different '2.bias'", "takes for copies"):
+    with pytest.raises(RuntimeError, match="different '2.bias'.* takes for copies"):
         train(model, ours(model, process_group=group), 3)
 
     model = mlp()

@@ -28,7 +28,7 @@ from reference import (
 )
 
 
-def warn_at_once():
+def raise_at_once():
     """On a GPU, differing options are reported by the next audit; test_gpu.py covers that."""
     if machine.on_gpu():
         scape._watch.audit.PERIOD = 1
@@ -102,10 +102,16 @@ def test_every_keyword_of_adamw_is_accepted(ranks):
 def ignored_options():
     arguments = {*scape.SparseAdamW.__init__.__kwdefaults__} - {"damping", "density", "model"}
     assert arguments == {*scape._model.options.OPTIMIZER_ONLY, *scape._model.options.TORCH_FLAGS}
-    for option, value in ("amsgrad", True), ("decoupled_weight_decay", False), ("delay", 1):
-        model = mlp()
-        with one_warning("group 0 ('0.weight', '0.bias')", option):
-            train(model, ours(model, params=groups(model, **{option: value})), 3)
+    model = mlp()
+    with one_warning("group 0 ('0.weight', '0.bias')", "delay"):
+        train(model, optimizer := ours(model, params=groups(model, delay=1)), 3)
+    for option, value in ("amsgrad", True), ("decoupled_weight_decay", False):
+        with pytest.raises(ValueError, match=f"{option}={value} is not implemented"):
+            ours(model, params=groups(model, **{option: value}))
+        optimizer.param_groups[1][option] = value
+        with pytest.raises(ValueError, match=f"{option}={value} is not implemented"):
+            optimizer.step()
+        del optimizer.param_groups[1][option]
     for bad in {"betas": (1, 0.9)}, {"density": 0}, {"eps": math.nan}:
         with pytest.raises(ValueError, match=f"{[*bad][0]} is"):
             ours(model, params=groups(model, **bad))
@@ -119,7 +125,7 @@ def test_other_options_are_named(ranks):
 
 
 def densities():
-    warn_at_once()
+    raise_at_once()
 
     def density(first, second):
         return pytest.approx((2048 * (first + second) + 96) / (4096 + 96), abs=2e-3)
@@ -134,35 +140,33 @@ def densities():
     assert optimizer.report()["density"] == density(0.5, 0.02)
     if dist.get_rank() == 1:
         optimizer.param_groups[0]["density"] = 0.3
-    with one_warning("density of group 0 ('0.weight', '0.bias') differs"):
-        train(model, optimizer, range(9, 12))
+    with pytest.raises(RuntimeError, match=r"density of group 0 .'0.weight', '0.bias'. differs"):
+        train(model, optimizer, [9])
     assert optimizer.report()["density"] == density(0.5, 0.02)
-    assert optimizer.report()["step"] == 11 and equal_on_all_ranks(model)
+    assert optimizer.report()["step"] == 9 and equal_on_all_ranks(model)
 
 
 def test_a_group_has_a_density_that_may_change(ranks):
     ranks(2, densities)
 
 
-def differing_hyperparameters():
-    warn_at_once()
-    model = mlp()
-    optimizer = ours(model, SPARSE, groups(model))
-    train(model, optimizer, 5)
-    for option, value in ("lr", 1e-3), ("weight_decay", 0), ("eps", 1e-4):
-        old = optimizer.param_groups[1][option]
-        optimizer.param_groups[1][option] = value if dist.get_rank() else old
-        with one_warning(f"{option} of group 1 ('2.weight', '2.bias') differs"):
-            train(model, optimizer, 2)
-        optimizer.param_groups[1][option] = old
-    optimizer.param_groups[0]["lr"] *= dist.get_rank()
-    with one_warning("lr of group 0"):
-        train(model, optimizer, 2)
-    assert equal_on_all_ranks(model)
+def differing_hyperparameters(options):
+    raise_at_once()
+    for option, factor in ("lr", 0.5), ("weight_decay", 0), ("eps", 2), ("lr", 0):
+        model = mlp()
+        optimizer = ours(model, SPARSE, groups(model), **options)
+        train(model, optimizer, 5)
+        group, old = optimizer.param_groups[1], optimizer.param_groups[1][option]
+        group[option] = old * factor if dist.get_rank() else old
+        with pytest.raises(RuntimeError, match=f"{option} of group 1 .'2.weight', '2.bias'. diff"):
+            train(model, optimizer, [5])
+            group[option] = old
+            optimizer.deliver() if factor else train(model, optimizer, [6])
 
 
-def test_hyperparameters_that_differ_between_ranks_are_named(ranks):
-    ranks(2, differing_hyperparameters)
+@pytest.mark.parametrize("options", [{}, {"damping": 4, "delay": 1}, {"overlap_backward": True}])
+def test_hyperparameters_that_differ_in_one_step_raise(ranks, options):
+    ranks(2, differing_hyperparameters, options)
 
 
 def cleared_state():

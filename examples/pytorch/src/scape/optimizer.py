@@ -633,6 +633,9 @@ class SparseOptimizer(torch.optim.Optimizer):
             optimizer._training.norm_reads.note_step(optimizer._training.parameters)
         self._training.announce_end_of_warm_up()
         self._training.advise_adaptive()
+        for audit in (optimizer._replica.audit for optimizer in optimizers):
+            if audit.may_wait:
+                audit.expect_equal_hyperparameters()
 
     @on_own_device
     def _any_rank(self, found: dict[torch.device, torch.Tensor]) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import accumulate
 from typing import Any, NamedTuple
@@ -183,18 +183,32 @@ class ParameterSet:
         spans = []
         for p, length, found in zip(self.parameters, self._lengths, self._matrices):
             group = groups[p.group]
-            matrices = found if group.damping else Matrices()
+            matrices = found if group.damping and not p.is_constrained else Matrices()
             spans.append(Span(p.saved_name, length, p.tensor.dim() > 1, group.density, matrices))
         return spans
 
     def has_other_densities(self, groups: Sequence[Settings]) -> bool:
-        """Returns whether a parameter group has changed its density, or switched damping on or off.
-        Both change the sizes of messages."""
+        """Returns whether a parameter group has changed its density, or damping was switched on or
+        off. Both change the sizes of messages."""
         return any(
             groups[p.group].density != span.density
-            or groups[p.group].damping * found.columns != span.matrices.columns
+            or (groups[p.group].damping > p.is_constrained) * found.columns != span.matrices.columns
             for p, span, found in zip(self.parameters, self.engine.spans, self._matrices)
         )
+
+    def constrained(self) -> list[int]:
+        return [i for i, p in enumerate(self.parameters) if p.is_constrained]
+
+    def switch_damping_off(self, indices: Collection[int]) -> bool:
+        """Collective. Marks these parameters as constrained. Returns whether the engine has
+        replaced its C++ optimizer, because one of them was damped."""
+        spans = [*self.engine.spans]
+        for i in indices:
+            self.parameters[i].is_constrained = True
+            spans[i] = spans[i]._replace(matrices=Matrices())
+        if has_changed := any(map(self.is_damped, indices)):
+            self.engine.set_spans(spans)
+        return has_changed
 
     def is_damped(self, i: int) -> bool:
         return self.engine.spans[i].matrices.columns > 0

@@ -52,16 +52,19 @@ def settings_of(group: dict[str, Any], density: float) -> Settings:
     )
 
 
+def expect_implemented(group: dict[str, Any]) -> None:
+    """Raises ValueError if the group asks for another update rule than scape's."""
+    found = [f"{option}=True" for option in ("amsgrad", "differentiable") if group.get(option)]
+    if group["weight_decay"] != 0 and not group.get("decoupled_weight_decay", True):
+        found.append("decoupled_weight_decay=False")
+    if found:
+        raise ValueError(f"scape: {found[0]} is not implemented; remove it from the parameter group")
+
+
 def unsupported(group: dict[str, Any], damping: int) -> list[str]:
     """Lists the options of `group` that a step will ignore, each with the reason. `damping` is the
     value that was passed to the optimizer."""
-    found = [
-        f"{option}=True, which is not implemented"
-        for option in ("amsgrad", "differentiable")
-        if group.get(option)
-    ]
-    if group["weight_decay"] != 0 and not group.get("decoupled_weight_decay", True):
-        found.append("decoupled_weight_decay=False; weight decay is always decoupled")
+    found = []
     if group.get("damping") not in (None, 0, damping):
         found.append(
             f"damping={group['damping']!r}; the optimizer's {damping} applies, since a group can "

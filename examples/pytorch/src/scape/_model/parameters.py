@@ -39,6 +39,7 @@ class Parameter:
     hides_gradient: bool = False
     form: torch.Tensor | None = None  # what packed() was when the state began, if that counts
     layer: Layer = Layer.UNKNOWN
+    is_constrained: bool = False  # The script keeps masking or clamping it, so it is not damped.
 
     @property
     def length(self) -> int:

@@ -54,7 +54,8 @@ def deliver(training: Training, keeps_all: bool = False) -> None:
         kept = replica.edits.weights.slots if keeps_all else edited_tensors(each)
         keep(kept)
         replica.deliver()
-        replica.edits.warn()
         replica.edits.after_delivery(kept)
     if pending:
         training.replica.end_call()
+    for each in pending:
+        each.replica.audit.expect_equal_hyperparameters()

@@ -144,6 +144,9 @@ def _make_replica(training: Training, chosen: set[torch.Tensor]) -> Replica:
     if inventory.local:
         training.options = recipe.without(training.options, HAS_RANK_LOCAL)
     parts, groups = _groups_for(training, inventory, parts)
+    constrained = {p.tensor for p in training.inventory.synced if p.is_constrained}
+    for p in inventory.synced:
+        p.is_constrained = p.tensor in constrained
     training.inventory, param_groups = inventory, training.optimizer.param_groups
     training.options = recipe.fit_default(training.options, param_groups, chosen)
     own = LocalOptimizer(inventory.local, training.rank_local, training.options.rule, old.replicas)

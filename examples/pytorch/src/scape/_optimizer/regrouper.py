@@ -450,6 +450,9 @@ class Regrouper:
             replica.overlap_masks = is_safe and size == 1 and not parts.groups
         engine = options.for_engine(settings.max_grad_norm)
         engine["keep_weight_residual"] = any(n.weight_residual_kept for n in settings.sets)
+        for parameter_set, notes in zip(replica.parameter_sets, settings.sets):
+            for i, p in enumerate(parameter_set.parameters):
+                p.is_constrained = i in notes.constrained
         param_groups = settings.merged(training.optimizer.param_groups)
         replica.start_engines(engine, [settings_of(each, options.density) for each in param_groups])
         return replica

@@ -30,7 +30,7 @@ from .._comm.topology import (
 from .._comm.transport import HOST, carrier, expect_backend
 from .._engine.engine import expect_kernels, first_delayed_step
 from .._model import recipe
-from .._model.groups import Settings, settings_of, unsupported
+from .._model.groups import Settings, expect_implemented, settings_of, unsupported
 from .._model.inventory import ModelInventory
 from .._model.matrices import Layer, suspected_transposed_models
 from .._model.options import Options
@@ -247,7 +247,7 @@ class Training:
         self.replica.copy_from_first([job, *map(local, inventory.others.values())])
         self.lineage = Lineage.begin(int(job))
         self.node = self.lineage.job, replicas.rank // size
-        self._warn_of_ignored_options()
+        self._check_groups()
         if options.damping:
             self._warn_of_unseen_layers()
         if unknown := self.rank_local.unknown_marks():
@@ -466,9 +466,10 @@ class Training:
             self.replica.set_ramp_steps(steps)
             self.options = replace(self.options, ramp_steps=steps)
 
-    def _warn_of_ignored_options(self) -> None:
+    def _check_groups(self) -> None:
         warn, parts = self.replica.audit.warn, self.replica.parts
         for g, group in enumerate(self.optimizer.param_groups):
+            expect_implemented(group)
             for option in unsupported(group, self.options.damping):
                 names = listed([p.name for p in self.parameters if p.group == g])
                 warn(f"group {g} ({names}) is trained without its {option}")
@@ -586,7 +587,7 @@ class Training:
         if self.replica.replicas.size > 1:
             local_clipping.expect_unclipped(self._averaged_tensors())
         settings = [group._replace(lr=group.lr * lr_scale) for group in self.settings()]
-        self._warn_of_ignored_options()
+        self._check_groups()
         self._warn_of_early_delay()
         if (leader := self.leader) is not None and leader.replica.delays() != self.replica.delays():
             raise RuntimeError(

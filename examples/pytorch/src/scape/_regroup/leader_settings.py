@@ -22,16 +22,17 @@ class SetNotes(NamedTuple):
     withheld: set[int]
     has_moved: bool
     weight_residual_kept: bool
+    constrained: list[int]
 
     @staticmethod
     def of(parameter_set: ParameterSet) -> SetNotes:
         engine, withheld = parameter_set.engine, set(parameter_set.withheld)
-        steps = engine.steps.tolist()
-        return SetNotes(steps, withheld, engine.has_moved, engine.weight_residual_kept)
+        steps, constrained = engine.steps.tolist(), parameter_set.constrained()
+        return SetNotes(steps, withheld, engine.has_moved, engine.weight_residual_kept, constrained)
 
     def restore(self, parameter_set: ParameterSet) -> None:
-        """Writes the saved attributes to `parameter_set` and its engine. `weight_residual_kept` is
-        left out, because it must already be set when the engine is constructed."""
+        """Writes the saved attributes to `parameter_set` and its engine. The last two are left
+        out, because they must already be set when the engine is constructed."""
         engine = parameter_set.engine
         engine.steps.copy_(torch.tensor(self.steps, device="cpu"))
         parameter_set.withheld, engine.has_moved = set(self.withheld), self.has_moved

@@ -116,6 +116,7 @@ def own_parts(
                 "starts": layout_of(parameter_set).starts,
                 "steps": parameter_set.engine.steps.tolist(),
                 "withheld": sorted(parameter_set.withheld),
+                **({"constrained": found} if (found := parameter_set.constrained()) else {}),
                 **turn_notes(parameter_set.turns),
             }
             for parameter_set in replica.parameter_sets

@@ -93,8 +93,10 @@ class SavedState:
             b: resharding.read(self._sets[b].engine, self._index, exchange, self._reached)
             for b, resharding in reshardings.items()
         }
-        for b, each in enumerate(self._sets):
-            self._read.append(converted.get(b) or each.engine.read_own(self._own_bytes(b)))
+        self._read = [
+            converted.get(b) or each.engine.read_own(self._own_bytes(b))
+            for b, each in enumerate(self._sets)
+        ]
         for match, summaries in zip(self._matches, self._summaries):
             for rank in summaries:
                 self._record(match.parameter_set, rank).core.verify()
@@ -104,6 +106,7 @@ class SavedState:
 
     def restore(self) -> OverwriteWarning | None:
         """Collective. Writes the state that read() has validated into the optimizer."""
+        self._restore_constraints()
         for parameter_set, match, (step, restore) in zip(self._sets, self._matches, self._read):
             restore()
             engine = parameter_set.engine
@@ -126,6 +129,18 @@ class SavedState:
                 "continue that run"
             )
         return warning
+
+    def _restore_constraints(self) -> None:
+        """Collective. Switches damping off where the saved run had. The engines then read the
+        records again, since a state is bitwise the saved one only with the same damped matrices."""
+        has_changed = False
+        for parameter_set, match in zip(self._sets, self._matches):
+            saved = self._notes["buckets"][match.parameter_set].get("constrained", ())
+            indices = [i for i, j in enumerate(match.indices) if j in saved]
+            has_changed |= parameter_set.switch_damping_off(indices)
+        if has_changed:
+            self._read = []
+            self.read()
 
     def _find_keys(self) -> dict[int, str]:
         """Maps saved ranks to their keys in the state. The result covers all replicas of this

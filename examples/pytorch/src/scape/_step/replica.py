@@ -428,8 +428,7 @@ class Replica:
         return [bool(self.wants_change())] if self.regrouped else []
 
     def note_agreement(self, agreement: StepAgreement) -> None:
-        self.audit.note_hyperparameters(agreement.differences())
-        self.audit.note_weights(agreement.weights_differ())
+        self.audit.note_agreement(agreement)
         self.change = agreement.change_request
 
     def end_call(self) -> None:

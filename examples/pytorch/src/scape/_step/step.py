@@ -169,7 +169,7 @@ class _Step:
             replica.note_meeting()
         replica.notice_edits()
         if may_wait:
-            replica.edits.warn()
+            replica.edits.find_constraints()
         replica.edits.before_step(replica.calls)
         replica.deliver()
         if not self.flush:

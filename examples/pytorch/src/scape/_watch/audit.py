@@ -6,7 +6,7 @@ from __future__ import annotations
 import warnings
 import zlib
 from collections import deque
-from collections.abc import Collection, Generator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import compress
 
@@ -16,6 +16,7 @@ import torch.distributed as dist
 from .._comm.collectives import objects_of
 from .._comm.communicator import Communicator, as_bytes
 from .._comm.lifeline import job_ranks
+from .._comm.notices import announce
 from .._comm.topology import Ranks, ranks_of
 from .._model.parallel import ModelParts, is_distributed, mesh_groups
 from .._model.parameters import Parameter, local
@@ -24,17 +25,17 @@ from .._model.rank_local import RankLocal
 from .._model.storage import absence, expect_present
 from .._torch import internals
 from .._torch.internals import plain_name
-from .agreement import DIVISION, differing
+from .agreement import DIVISION, StepAgreement, differing
 from .finite import FiniteBroadcast, nonfinite_counts
 from .renormed_tables import RenormedTables
 
 PERIOD = 128  # steps between audits, once the first ones have passed
 READ_LAG = 3  # The host reads a GPU's flag this many steps late, so that it need not wait for it.
-OFFLOADED = -(1 << 64)  # Replaces the checksum or fingerprint of a tensor that is not in memory.
+OFFLOADED = -(1 << 64)  # Replaces the checksum or fingerprint of a tensor that is not compared.
 _EDIT_ALIKE = (
     "Each rank has its own gradients, so a method that edits weights by them, as AdaLoRA does, "
     "must first average them with dist.all_reduce(p.grad, dist.ReduceOp.AVG). Make every other "
-    "edit on all ranks alike"
+    "edit on all ranks alike. For an Embedding with max_norm, pass the model as model="
 )
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 
@@ -96,13 +97,15 @@ def _round_norm(gradients: Sequence[torch.Tensor]) -> float | None:
 
 class Audit:
     """Compares the ranks' gradients, weights and buffers, and warns once about each problem.
-    Unequal weights are an error.
+    Unequal weights and hyperparameters are errors.
 
     Audits run in steps 0, 1, 2, 4, ..., then every PERIOD steps, and whenever the ranks' samples of
     their weights differ. A buffer that is found to differ is broadcast in every later step. Tensors
     that any rank has offloaded are not compared.
 
     Attributes:
+        suspects: the matrices that this rank has found constrained. The next audit makes that
+            known to all ranks that have them, which switch their damping off.
         needs_repair: whether the last audit has found weights or buffers that a regroup would mend.
         has_run_out: whether this rank has no batches left under Join. It then misses the script's
             edits of the weights, until Join ends.
@@ -127,8 +130,8 @@ class Audit:
         # Maps (module, attribute) to the full name of each buffer that every step broadcasts.
         self._changing: dict[tuple[torch.nn.Module, str], str] = {}
         self._broadcast = FiniteBroadcast(replicas)
-        self._differences: torch.Tensor | None = None
         self._warned: set[object] = set()
+        self.suspects: set[Parameter] = set()
         self.tables = RenormedTables(replicas, self._model, parameters)
         self.restart()
 
@@ -137,6 +140,7 @@ class Audit:
         self._steps = 0
         self._due, self.needs_repair, self._suspects_weights = True, False, False
         self.has_run_out = False
+        self._differences: torch.Tensor | None = None
         self._unread: deque[tuple[torch.Tensor, torch.cuda.Event]] = deque()
 
     @property
@@ -182,9 +186,11 @@ class Audit:
         self._due = self.is_next_due()
         self._steps += 1
         if self._due:
+            self.expect_equal_hyperparameters()
             own, self.needs_repair = self._rank_local.tensors(), False
             self._run(
                 self._check_gradients(gradients, has_gradient),
+                self._share_suspects(),
                 self._check_parameters(own | self._elsewhere, is_repaired),
                 self._find_changing_buffers(own),
             )
@@ -201,31 +207,37 @@ class Audit:
         if self._changing:
             self._broadcast.run([getattr(*place) for place in self._changing], source)
 
-    def note_hyperparameters(self, differences: torch.Tensor) -> None:
-        """Warns about hyperparameters that differ between ranks, given StepAgreement.differences().
-        On a GPU, differences accumulate until the next audit, to avoid a host synchronization."""
+    def note_agreement(self, agreement: StepAgreement) -> None:
+        """Takes a step's all-reduced message, without waiting for the device. If the weights or the
+        hyperparameters differ, it asks for an audit."""
+        differences = agreement.differences()
+        self._note_flag(agreement.weights_differ() | differences.any())
         if self._differences is not None and self._differences.shape == differences.shape:
             differences |= self._differences
         self._differences = differences
-        if differences.is_cuda and not self._due:
-            return
-        self._differences = None
-        for option, group in differing(differences):
-            if option == DIVISION:
-                self.warn(
-                    f"{option} differs between ranks, so the step's batch is wrong. All ranks must "
-                    "call micro_batches() with the same arguments, and none may run out under Join"
-                )
-                continue
-            names = [p.name for p in self._parameters if p.group == group]
-            where = "" if group is None else f" of group {group} ({listed(names)})"
-            self.warn(
-                f"{option}{where} differs between ranks; set it alike on all of them, and give a "
-                "scheduler that follows the loss the mean over the ranks"
-            )
 
-    def note_weights(self, differ: torch.Tensor) -> None:
-        """Asks for an audit if the flag `differ`, which is the same on all ranks, is set."""
+    def expect_equal_hyperparameters(self) -> None:
+        """Raises RuntimeError, on all replicas, if those of a step since the last call have
+        differed between them. Waits for the device."""
+        differences, self._differences = self._differences, None
+        if differences is None or not (found := differing(differences)):
+            return
+        self._suspects_weights = False
+        self._unread.clear()
+        option, group = found[0]
+        if option == DIVISION:
+            raise RuntimeError(
+                f"scape: {option} differs between ranks, so the step's batch was wrong. All ranks "
+                "must call micro_batches() with the same arguments, and none may run out under Join"
+            )
+        names = [p.name for p in self._parameters if p.group == group]
+        where = "" if group is None else f" of group {group} ({listed(names)})"
+        raise RuntimeError(
+            f"scape: {option}{where} differs between ranks; set it alike on all of them, and give "
+            "a scheduler that follows the loss the mean over the ranks"
+        )
+
+    def _note_flag(self, differ: torch.Tensor) -> None:
         if differ.is_cuda:
             if len(self._unread) < READ_LAG:
                 with torch.inference_mode(False):
@@ -296,6 +308,32 @@ class Audit:
                 "rank its own data"
             )
 
+    def _share_suspects(self) -> Check:
+        """Marks the matrices that any replica suspects. The next step's engines follow."""
+        self._constrain([p for p in self._parameters if p in self.suspects])
+        self.suspects.clear()
+        by_index = {str(i): p for i, p in enumerate(self._parameters)}
+        (same,) = yield ([p.is_constrained for p in self._parameters],)
+        if not same:
+            self._share_constraints(self._replicas.group, by_index)
+
+    def _share_constraints(
+        self, group: dist.ProcessGroup | None, copies: Mapping[str, Parameter]
+    ) -> None:
+        """Collective. Marks the `copies` that any rank of `group` has marked."""
+        marked = self._differing(group, {key: p.is_constrained for key, p in copies.items()})
+        self._constrain([copies[key] for key in marked if key in copies])
+
+    def _constrain(self, parameters: Sequence[Parameter]) -> None:
+        names = [p.name for p in parameters if not p.is_constrained]
+        for p in parameters:
+            p.is_constrained = True
+        if names and self._replicas.rank == 0:
+            announce(
+                f"damping is now off for {listed(names)}, which the script masks, clamps or "
+                "renormalizes between steps"
+            )
+
     def _check_parameters(self, own: set[torch.Tensor], is_repaired: bool) -> Check:
         held = {p.tensor: p.name for p in self._parameters if p.listed}
         names = dict(held)
@@ -314,7 +352,6 @@ class Audit:
         (same,) = yield (by_name,)
         apart = [] if same else self._keys_apart(self._replicas.group, by_name)
         tensors = {name: p for p, name in names.items()}
-        apart = [name for name in apart if not self.tables.recognizes(tensors.get(name))]
         if others := [name for name in apart if tensors.get(name) not in held]:
             raise RuntimeError(
                 f"scape: the ranks have different {listed(others)}, which this optimizer does not "
@@ -327,12 +364,16 @@ class Audit:
                 raise RuntimeError(
                     f"scape: the ranks have different {listed(apart)}. {_EDIT_ALIKE}"
                 )
-        self._check_copies(names, sums)
+        sums.update(dict.fromkeys(self.tables.known, OFFLOADED))
+        # All groups are compared first, since a rank may be in one that has found nothing.
+        if faults := [*self._compare_copies(names, sums)]:
+            raise RuntimeError(f"scape: {faults[0]}")
 
-    def _check_copies(
+    def _compare_copies(
         self, names: Mapping[torch.Tensor, str], sums: Mapping[torch.Tensor, int]
-    ) -> None:
-        """Warns if replicated or tied parameters differ between the ranks of this model replica."""
+    ) -> Iterator[str]:
+        """Collective. Describes the replicated or tied parameters that differ between the ranks of
+        this model replica, and sees to it that copies are damped alike."""
         split = {p.tensor: p.split for p in self._parameters}
         split = {**self._declared.split_over(t for t in names if t not in split), **split}
 
@@ -343,24 +384,29 @@ class Audit:
 
         for ranks, group in self._parts.meshes.items():
             copies = {names[p]: sums[p] for p in names if is_copied(p, ranks)}
-            if apart := self._differing(group, copies):
-                self.warn(
+            self._share_constraints(group, {p.name: p for p in self._parameters if p.name in copies})
+            if apart := self._drifted(group, copies):
+                yield (
                     f"ranks {list(ranks)} have different {listed(apart)}, which the gradient norm "
                     "takes for copies; give them the same values and gradients on all these ranks, "
-                    "or name them in split",
-                    ("copies", ranks),
+                    "or name them in split"
                 )
         for group in self._declared.tied_groups:
-            tied = [p for p in self._parameters if p.tied is group]
-            by_place = {str(i): sums.get(p.tensor) for i, p in enumerate(tied)}
-            places = self._differing(self._parts.tied.get(group, group), by_place)
-            if apart := [tied[int(i)].name for i in places]:
-                self.warn(
+            tied = {str(i): p for i, p in enumerate(p for p in self._parameters if p.tied is group)}
+            stages = self._parts.tied.get(group, group)
+            self._share_constraints(stages, tied)
+            places = self._drifted(stages, {i: sums.get(p.tensor) for i, p in tied.items()})
+            if apart := [tied[i].name for i in places]:
+                yield (
                     f"ranks {list(ranks_of(group))} have different {listed(apart)}, which are "
                     "tied; give the copies the same values and options, and sum their gradients "
-                    "over these ranks before step()",
-                    ("tied", ranks_of(group)),
+                    "over these ranks before step()"
                 )
+
+    def _drifted(self, group: dist.ProcessGroup, sums: Mapping[str, object]) -> list[str]:
+        """Returns the copies that differ, unless a regroup is about to repair one of the ranks."""
+        apart = self._differing(group, sums)
+        return [] if apart and any(objects_of(group, self.needs_repair)) else apart
 
     def _find_changing_buffers(self, own: set[torch.Tensor]) -> Check:
         if self._model is None or self._rank_local.all_buffers:

@@ -3,7 +3,7 @@
 
 At a constrained minimum the gradient is not zero. Damping mixes that gradient into the
 unconstrained directions of each row, so training converges to a different point. Lookahead, weight
-noise and one-time edits do not shift the minimum, and should not be reported.
+noise, weight decay and one-time edits do not shift the minimum, and must not cost their damping.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from dataclasses import dataclass
 import torch
 
 from .._engine.parameter_set import ParameterSet
+from .._model.parameters import Parameter
 from .weight_sample import Sampler, Slot
 
 TENSORS, ELEMENTS = 16, 256  # Each step samples this many matrices, and this many elements of each.
@@ -24,9 +25,17 @@ PROJECTIONS, REVERSALS = 5, 10
 # Edits below this fraction of the mean absolute weight are ignored as rounding error, such as
 # remains after adding and subtracting a perturbation.
 ROUNDING = 2.0**-19
+# An edit is weight decay if all but this fraction of it scales the whole matrix.
+UNEVEN = 0.05
 # After CALM_STEPS steps without an edit, only the fraction CALM_SHARE of the steps is sampled.
 CALM_STEPS, CALM_SHARE = 256, 1 / 8
 _BEFORE, _STEPPED, _EDITED = range(3)
+
+
+def _is_decay(weights: torch.Tensor, edit: torch.Tensor) -> bool:
+    rest = edit - weights * ((edit * weights).sum() / weights.square().sum())
+    rounding = torch.finfo(torch.float32).eps * weights.norm()
+    return bool(rest.norm() <= UNEVEN * edit.norm() + rounding)
 
 
 @dataclass
@@ -51,7 +60,7 @@ class _Evidence:
         step, edit, weights = stepped - before, edited - stepped, stepped.abs()
         sizes, mean = edit.abs(), weights.mean()
         changed = sizes > ROUNDING * mean
-        if not (changed.any() and edited.any()):  # a reset to zero is no constraint
+        if not changed.any() or _is_decay(stepped, edit):  # A reset to zero counts as decay.
             self.add_unedited()
             return
         self.edits += 1
@@ -115,9 +124,9 @@ class ConstraintWatch:
         """Discards the samples of the current step."""
         self._phase = _BEFORE
 
-    def constrained(self) -> list[str]:
-        """Returns the names of all matrices that are probably constrained, but only once one of
-        them certainly is. Call it between after_script() and before_step()."""
+    def constrained(self) -> list[Parameter]:
+        """Returns all matrices that are probably constrained, but only once one of them certainly
+        is. Call it between after_script() and before_step()."""
         complete, self._complete = self._complete, []
         if not complete:
             return []
@@ -134,7 +143,7 @@ class ConstraintWatch:
                 elif slot in found:
                     found[slot].add_unedited()
         suspects = self._sampler.slots if is_certain else []
-        return [s.parameter.name for s in suspects if found[s].is_likely()]
+        return [s.parameter for s in suspects if found[s].is_likely()]
 
     def _take(self, phase: int) -> bool:
         """Takes the step's sample for `phase`. Returns False if a weight is offloaded, or the

@@ -7,18 +7,17 @@ from collections.abc import Sequence
 
 from .._engine.parameter_set import ParameterSet
 from .._model.options import Options
-from .audit import PERIOD, Audit, listed
+from .audit import PERIOD, Audit
 from .constraint_watch import ConstraintWatch
 from .weight_sample import Slot
 from .weight_watch import WeightWatch
-
-MOST_NAMES = 32
 
 
 class Edits:
     """Detects a script's edits of the weights between steps, without communication.
 
-    Each step calls after_script(), possibly warn(), before_step() and after_step(), in this order.
+    Each step calls after_script(), possibly find_constraints(), before_step() and after_step(), in
+    this order.
 
     Attributes:
         weights: finds the tensors that were edited, and a model that was replaced.
@@ -58,13 +57,7 @@ class Edits:
             if watch is not None:
                 watch.forget()
 
-    def warn(self) -> None:
-        """Warns about the harmful edits found so far. Waits for the device."""
-        if self._constraints is not None and (names := self._constraints.constrained()):
-            self._constraints = None
-            self._audit.warn(
-                f'set "damping": 0 in the parameter group of {listed(names, MOST_NAMES)}, and of '
-                "any other matrix that is masked, clamped or renormalized between steps. With "
-                "damping, such a matrix converges to a worse solution than AdamW's",
-                "constrained",
-            )
+    def find_constraints(self) -> None:
+        """Tells the audit of the matrices that damping harms. Waits for the device."""
+        if self._constraints is not None:
+            self._audit.suspects.update(self._constraints.constrained())

@@ -16,15 +16,13 @@ from .._comm.communicator import Communicator
 from .._engine.parameter_set import ParameterSet
 from .._model.parameters import Parameter, local
 
-PIECE = 1 << 22  # elements that are compared at once
-
 
 class RenormedTables:
     """Tracks the embedding tables that may differ between ranks because of `max_norm`. The
     attributes are the same on all ranks.
 
     Attributes:
-        known: the weights of the model's embeddings with `max_norm`, and the recognized tables.
+        known: the weights of the model's embeddings with `max_norm`.
         unequal: the trained parameters among them.
     """
 
@@ -45,16 +43,6 @@ class RenormedTables:
         again after a load."""
         self._started = []
 
-    def recognizes(self, tensor: torch.Tensor | None) -> bool:
-        """Collective. Returns whether a parameter that differs between the ranks is such a table.
-        Without `model=`, or with F.embedding, only its values can tell."""
-        is_table = self._replicas.same([tensor is not None and tensor.shape])[0]
-        if tensor is None or not (is_table and self._is_rescaled(local(tensor).detach())):
-            return False
-        self.known.add(tensor)
-        self.unequal = {p for p in self._parameters if p.tensor in self.known}
-        return True
-
     def begin_step(self, sets: Sequence[ParameterSet]) -> bool:
         """Returns whether this step needs equalize()."""
         started, self._started = self._started, [weakref.ref(each.engine.steps) for each in sets]
@@ -64,19 +52,3 @@ class RenormedTables:
     def equalize(self) -> None:
         """Collective. Broadcasts the unequal tables from rank 0."""
         self._replicas.broadcast_all(local(p.tensor) for p in self._parameters if p in self.unequal)
-
-    def _is_rescaled(self, table: torch.Tensor) -> bool:
-        """Collective. Whether all ranks' rows differ from rank 0's mostly in their lengths. A row
-        that only some ranks have set to zero does not count as rescaled."""
-        if table.dim() != 2 or table.shape[1] == 1:
-            return False
-        along = total = 0.0
-        for rows in table.split(max(PIECE // table.shape[1], 1)):
-            first = rows.to(torch.float32, copy=True).contiguous()
-            self._replicas.broadcast_all([first])
-            difference = rows - first
-            direction = torch.nn.functional.normalize(first) * rows.any(1, keepdim=True)
-            along += float((difference * direction).sum(1).norm()) ** 2
-            total += float(difference.norm()) ** 2
-        is_rescaled = along >= 0.8 * total  # For unrelated tables, the ratio is about 0.5.
-        return self._replicas.same([is_rescaled])[0] and is_rescaled

@@ -58,7 +58,9 @@ def expect_implemented(group: dict[str, Any]) -> None:
     if group["weight_decay"] != 0 and not group.get("decoupled_weight_decay", True):
         found.append("decoupled_weight_decay=False")
     if found:
-        raise ValueError(f"scape: {found[0]} is not implemented; remove it from the parameter group")
+        raise ValueError(
+            f"scape: {found[0]} is not implemented; remove it from the parameter group"
+        )
 
 
 def unsupported(group: dict[str, Any], damping: int) -> list[str]:

@@ -384,7 +384,9 @@ class Audit:
 
         for ranks, group in self._parts.meshes.items():
             copies = {names[p]: sums[p] for p in names if is_copied(p, ranks)}
-            self._share_constraints(group, {p.name: p for p in self._parameters if p.name in copies})
+            self._share_constraints(
+                group, {p.name: p for p in self._parameters if p.name in copies}
+            )
             if apart := self._drifted(group, copies):
                 yield (
                     f"ranks {list(ranks)} have different {listed(apart)}, which the gradient norm "

@@ -153,6 +153,13 @@ void test_site_restarts_alone(c_rank const* self, char const* folder) {
   report_of(optimizer);
   expect_true(step == 3, "the checkpoint's step");
   expect_weights(self, want, "the whole model from one site's disk");
+
+  scape_optimizer* const rival = start(&half, &settings);
+  check(scape_load(rival, disk, &step));
+  check(scape_save(optimizer, disk));
+  expect_status(scape_save(rival, disk), SCAPE_BAD_CHECKPOINT, "another training saves");
+  check(scape_save(optimizer, disk));
+  destroy(rival);
   destroy(optimizer);
   free_half(&half);
 }

@@ -18,7 +18,6 @@ from reference import (
     loss,
     mlp,
     no_warning,
-    one_warning,
     ours,
     theirs,
     train,
@@ -99,7 +98,7 @@ def split_tensors():
             run = TensorParallel(**mode, **SPARSE, wire="float4").train(range(12))
         assert equal_in(run.parts, run.model["shared"])
 
-    with one_warning("different 'matrix'", "name them in split"):
+    with pytest.raises(RuntimeError, match="different 'matrix'.* name them in split"):
         TensorParallel(split={run.parts: []}).train(range(2))
     model, (_, part, replicas, parts) = mlp(), grid()
     for split, message in [

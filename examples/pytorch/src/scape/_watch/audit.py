@@ -309,12 +309,15 @@ class Audit:
             )
 
     def _share_suspects(self) -> Check:
-        """Marks the matrices that any replica suspects. The next step's engines follow."""
-        self._constrain([p for p in self._parameters if p in self.suspects])
-        self.suspects.clear()
-        by_index = {str(i): p for i, p in enumerate(self._parameters)}
-        (same,) = yield ([p.is_constrained for p in self._parameters],)
-        if not same:
+        """Marks the matrices that any replica suspects, and the next step's engines follow. That
+        waits while a rank has run out under Join, because new engines refuse unequal weights."""
+        marks = [p.is_constrained or p in self.suspects for p in self._parameters]
+        same_marks, are_all_active = yield marks, self.has_run_out
+        if not are_all_active:
+            return
+        self._constrain([*compress(self._parameters, marks)])
+        if not same_marks:
+            by_index = {str(i): p for i, p in enumerate(self._parameters)}
             self._share_constraints(self._replicas.group, by_index)
 
     def _share_constraints(

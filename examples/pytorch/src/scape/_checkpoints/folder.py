@@ -16,6 +16,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 import torch
 
+from .._comm.hashes import hashes_of
 from .._comm.lifeline import PeerError
 from .migrations import upgraded_header
 
@@ -73,8 +74,13 @@ def sync(path: Path) -> None:
 
 
 def serialize(key: Key, part: int, content: Part, file: BinaryIO) -> None:
-    header = json.dumps({"format": FORMAT, "name": file_name(key, part), **content.header})
-    torch.save((header, content.tensors), file)
+    own = {"format": FORMAT, "name": file_name(key, part), "hashes": _hashes(content.tensors)}
+    torch.save((json.dumps({**own, **content.header}), content.tensors), file)
+
+
+def _hashes(tensors: list[torch.Tensor]) -> list[int]:
+    """These are several times quicker to verify than the archive's own CRC-32s."""
+    return hashes_of(tensors, torch.device("cpu"))
 
 
 def _read(path: Path) -> Part:
@@ -82,19 +88,23 @@ def _read(path: Path) -> Part:
     return Part(upgraded_header(json.loads(header)), tensors)
 
 
-def _fault_of(path: Path, key: Key, part: int) -> str | None:
+def _verified(path: Path, key: Key, part: int) -> Part | str:
+    """Returns a file's content, or what is wrong with it."""
     try:
         with zipfile.ZipFile(path) as archive:
-            if archive.testzip() is not None:
+            for name in (name for name in archive.namelist() if "/data/" not in name):
+                archive.read(name)
+            header, tensors = content = _read(path)
+            has_hashes = header["format"] == FORMAT
+            if header["hashes"] != _hashes(tensors) if has_hashes else archive.testzip():
                 return "a checksum does not match"
-        header = _read(path).header
         if header["name"] != file_name(key, part) or not 0 < header["ranks"] <= key[3]:
             return "its header does not match its name"
     except Exception as error:  # Corrupt bytes can raise any error in zipfile and in torch.
-        if isinstance(error, MemoryError) or os.strerror(errno.ENOMEM) in str(error):
+        if os.strerror(errno.ENOMEM) in str(error) and "mmap" in str(error):
             raise CheckpointError(f"there is too little memory to map {path}: {error}") from error
         return str(error).partition("\n")[0] or type(error).__name__
-    return None
+    return content
 
 
 class Folder:
@@ -124,17 +134,18 @@ class Folder:
                 found.setdefault(key, set()).add(part)
         return found
 
-    def fault_of(self, key: Key, part: int) -> str | None:
-        """Reads a whole file. Returns a message that names it if it is corrupt."""
-        fault = _fault_of(path := self.file(key, part), key, part)
-        return fault and f"{path} is corrupt or cannot be read ({fault})"
-
-    def read(self, key: Key, part: int) -> Part:
-        """Opens a file that fault_of() has accepted."""
-        content = _read(path := self.file(key, part))
+    def verified(self, key: Key, part: int) -> Part | str:
+        """Reads a whole file. Returns its content, or a message that names it if it is corrupt."""
+        content = _verified(path := self.file(key, part), key, part)
+        if isinstance(content, str):
+            return f"{path} is corrupt or cannot be read ({content})"
         if (number := content.header["format"]) > FORMAT:
             raise CheckpointError(f"{path} has format {number}, which needs a later scape")
         return content
+
+    def read(self, key: Key, part: int) -> Part:
+        """Opens a file that some rank has verified."""
+        return _read(self.file(key, part))
 
     def write(self, key: Key, part: int, content: Part, writer: str) -> None:
         self._put(key, part, partial(serialize, key, part, content), writer)
@@ -145,7 +156,7 @@ class Folder:
         def copy(file: BinaryIO) -> None:
             file.writelines(chunks)
             file.flush()
-            if fault := _fault_of(Path(file.name), key, part):
+            if isinstance(fault := _verified(Path(file.name), key, part), str):
                 raise ValueError(f"the copy from another site is corrupt: {fault}")
 
         self._put(key, part, copy, writer)

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from copy import deepcopy
-from functools import partial
 from itertools import chain
 from math import prod
 from typing import Any, TypeVar
@@ -14,7 +13,7 @@ from .. import _core
 from .._comm.error_text import without_prefix
 from .._comm.notices import announce, log
 from .._comm.side_channel import SideChannel, in_background
-from .folder import FIRST_SAVE, CheckpointError, Key, first_missing
+from .folder import FIRST_SAVE, CheckpointError, Key, Part, first_missing
 from .saved import SavedCheckpoint
 from .sites import Sites
 
@@ -71,6 +70,7 @@ class Recovery:
         self._intact, self._is_first_save = deepcopy(self.found), all(are_new)
         self._faults: list[str] = []
         self._headers: dict[Key, dict[int, Any]] = {}
+        self._contents: dict[tuple[Key, int], Part] = {}  # This rank has verified these.
         self.key: Key | None = None
         self.present: list[int] | None = None
         for key in _core.checkpoints_to_try(self.found, self._records, last):
@@ -87,8 +87,11 @@ class Recovery:
         self._explain(last)
 
     def opened(self) -> SavedCheckpoint:
-        assert self.key is not None
-        return SavedCheckpoint(self._sites.folder, self.key, self.present)
+        key, folder, contents = self.key, self._sites.folder, self._contents
+        assert key is not None
+        return SavedCheckpoint(
+            lambda i: contents.get((key, i)) or folder.read(key, i), self.present
+        )
 
     def header(self, rank: int) -> dict[str, Any] | None:
         """Returns the main entries of a saved rank's header, before any file is fetched."""
@@ -119,7 +122,20 @@ class Recovery:
             return
         sites, own = self._sites, self._sites.channel.rank
         parts = [p for p in self.found[sites.own].get(key, ()) if sites.keeper(sites.own, p) == own]
-        check = in_background(partial(_examined, sites, key, parts))
+
+        def examine() -> dict[int, Any]:
+            """Returns a message for each corrupt file, and a summary of each rank's intact one."""
+            found: dict[int, Any] = {}
+            for part in parts:
+                if isinstance(content := sites.folder.verified(key, part), str):
+                    found[part] = content
+                    continue
+                self._contents[key, part] = content
+                if "place" in content.header:
+                    found[part] = _summary(content.header, part)
+            return found
+
+        check = in_background(examine)
         *_, _ = sites.meet([check], lambda: None)
         self._headers[key] = {}
         for rank, report in enumerate(sites.channel.gather(together(sites.channel, check.result))):
@@ -186,18 +202,10 @@ class Recovery:
             warn(self._sites, "; ".join([f"step {reached[1]} is loaded", *reasons]))
 
 
-def _examined(sites: Sites, key: Key, parts: list[int]) -> dict[int, Any]:
-    """Returns a message for each corrupt file, and a summary of each rank's intact one."""
-    found: dict[int, Any] = {}
-    for part in parts:
-        if fault := sites.folder.fault_of(key, part):
-            found[part] = fault
-        elif "place" in (header := sites.folder.read(key, part).header):
-            names = "ranks", "sites", "partitions", "node", "place", "shards"
-            files = {part, *(each[0] for each in header["tensors"])}
-            more = {"files": files, "optimizers": [*header["optimizers"]]}
-            found[part] = {**{name: header[name] for name in names}, **more}
-    return found
+def _summary(header: dict[str, Any], part: int) -> dict[str, Any]:
+    names = "ranks", "sites", "partitions", "node", "place", "shards"
+    files = {part, *(each[0] for each in header["tensors"])}
+    return {**{n: header[n] for n in names}, "files": files, "optimizers": [*header["optimizers"]]}
 
 
 def _has_the_weights(headers: list[dict[str, Any]]) -> bool:

@@ -36,7 +36,7 @@ def _is_writable(tensor: torch.Tensor) -> bool:
 
 
 class Restoration:
-    """Plans a load. The constructor changes nothing, and raises ValueError if the values do not fit.
+    """Plans a load. The constructor changes nothing, and raises ValueError if a value does not fit.
 
     Args:
         present: the entries' values before the load.

@@ -13,7 +13,7 @@ import torch
 
 from .._state.format import FAILED, Parts, rank_of
 from . import migrations, serialization
-from .folder import Folder, Key
+from .folder import Part
 from .shards import Shard, assembled, placed_alike
 from .state import State, parts_in
 
@@ -28,15 +28,15 @@ class Nested:
 
 
 class SavedCheckpoint:
-    """Opens the verified files of a checkpoint in `folder`, each when it is first needed.
+    """Opens the verified files of a checkpoint by `read`, each when it is first needed.
 
     Attributes:
         present: the saved ranks whose files exist, if some are lost.
         delivered: for each saved rank, the weights that replace the saved ones, by their paths.
     """
 
-    def __init__(self, folder: Folder, key: Key, present: list[int] | None) -> None:
-        self._open, self.present = cache(partial(folder.read, key)), present
+    def __init__(self, read: Callable[[int], Part], present: list[int] | None) -> None:
+        self._open, self.present = cache(read), present
         self.delivered: dict[int, dict[str, torch.Tensor]] = defaultdict(dict)
         self._mapped: dict[tuple[int, str | None], Any] = {}
         self._copies: dict[int, torch.Tensor] = {}
@@ -104,6 +104,8 @@ class SavedCheckpoint:
             if name in state.optimizers:
                 parts = parts_in(value)
                 parts.update(self.optimizer_parts(ranks[1:], name))
+                for record in parts.values():
+                    record._scape_is_verified = True
                 if self.present:
                     key = next(key for key in parts if key != "ranks")
                     parts[f"{rank_of(key)}{FAILED}"] = torch.zeros(

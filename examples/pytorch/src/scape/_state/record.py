@@ -56,7 +56,9 @@ class Record:
             sums = in_memory(checksums).numpy().view(np.uint64)
         # A bound method would create a reference cycle through C++, which Python cannot collect.
         self._read = partial(_read, data, sums, key)
-        self.core = _core.Record(self._read, len(data), BLOCK_BYTES, sums is not None, key)
+        # Checkpoints marks the entries whose files it has verified.
+        is_verified = sums is not None or hasattr(entry, "_scape_is_verified")
+        self.core = _core.Record(self._read, len(data), BLOCK_BYTES, is_verified, key)
         self.header = header = self.core.header()
         self.calls: int = header["steps"] + header["skipped"]
         names, lengths, boundaries = (header[k] for k in ("names", "lengths", "boundaries"))

@@ -2,12 +2,15 @@
 """A training run with scape.Checkpoints, whose ranks are divided among folders."""
 
 import logging
+import multiprocessing
 from pathlib import Path
 
 import machine
 import scape
 import torch
 import torch.distributed as dist
+from safetensors.torch import load_file
+from scape import export
 from small_model import Model, loss
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -63,6 +66,20 @@ def save_at(root, saves, sites="ab", options=None):
     job = Job(root, sites, **options or {})
     job.train(job.checkpoints.load(), max(saves), saves).checkpoints.wait()
     return job.final_weights()
+
+
+def exported(folder, *arguments):
+    """Runs the export in a process without a process group, which logs to the file "log". Returns
+    None if it fails."""
+
+    def run():
+        logging.getLogger("scape").handlers = [logging.FileHandler(folder / "log", "w")]
+        export.main([str(folder), str(folder / "model.safetensors"), *arguments])
+
+    process = multiprocessing.get_context("fork").Process(target=run)
+    process.start()
+    process.join()
+    return load_file(folder / "model.safetensors") if process.exitcode == 0 else None
 
 
 def files_of(folder, step="*", part="*"):

@@ -1,15 +1,18 @@
 # SPDX-License-Identifier: Apache-2.0
 """scape.Checkpoints keeps the last sound checkpoint, whatever happens to files and weights."""
 
+import errno
 import os
 import pickle
 import random
 import resource
 import shutil
 import signal
+import stat
 import subprocess
 import sys
 import time
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from unittest import mock
@@ -19,6 +22,7 @@ import scape
 import torch
 import torch.distributed as dist
 from checkpointed import Job, are_equal, files_of, save_at, steps_in
+from scape._checkpoints import sites as sites_module
 from scape._checkpoints.folder import Folder, Part
 from scape._comm.side_channel import SideChannel
 from scape._comm.yielding_stream import Receiver
@@ -72,15 +76,39 @@ def test_a_site_without_the_checkpoint_says_where_it_comes_from(ranks, tmp_path)
 
 def test_no_flipped_bit_changes_what_is_read(tmp_path):
     folder, key, tensor = Folder(tmp_path), (1, 2, 3, 1), torch.arange(100.0)
-    folder.write(key, 0, Part({"own": 1}, [tensor]), "writer")
+    folder.write(key, 0, Part({"ranks": 1}, [tensor]), "writer")
     intact, choices = folder.file(key, 0).read_bytes(), random.Random(0)
     for at in choices.sample(range(len(intact)), 400):
         data = bytearray(intact)
         data[at] ^= 1 << choices.randrange(8)
         folder.file(key, 0).write_bytes(data)
-        if folder.fault_of(key, 0) is None:
+        if not isinstance(folder.verified(key, 0), str):
             header, (values,) = folder.read(key, 0)
-            assert header["own"] == 1 and torch.equal(values, tensor)
+            assert header["ranks"] == 1 and torch.equal(values, tensor)
+
+
+def test_a_folder_that_cannot_be_synced_takes_checkpoints(tmp_path):
+    def fsync(descriptor):
+        if stat.S_ISDIR(os.fstat(descriptor).st_mode):
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+
+    with mock.patch("os.fsync", fsync):
+        Folder(tmp_path).write((1, 2, 3, 1), 0, Part({"ranks": 1}, [torch.ones(1)]), "writer")
+        Folder(tmp_path).add_records(["run"])
+    assert files_of(tmp_path)
+
+
+def map_with_little_memory(root):
+    folder, key = Folder(root), (1, 2, 3, 1)
+    folder.write(key, 0, Part({"ranks": 1}, [torch.ones(1 << 24)]), "writer")
+    used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+    resource.setrlimit(resource.RLIMIT_AS, (used + (1 << 24), resource.RLIM_INFINITY))
+    with pytest.raises(scape.CheckpointError, match="too little memory to map"):
+        folder.verified(key, 0)
+
+
+def test_a_lack_of_memory_is_not_taken_for_corruption(ranks, tmp_path):
+    ranks(1, map_with_little_memory, tmp_path)
 
 
 def test_a_fallback_is_logged_and_keeps_the_newer_files(ranks, tmp_path):
@@ -90,7 +118,9 @@ def test_a_fallback_is_logged_and_keeps_the_newer_files(ranks, tmp_path):
         flip_a_bit(*files_of(tmp_path / site, 4, 1))
     for step, weights, messages in ranks(2, load, tmp_path):
         assert step == 3 and are_equal(weights, expected)
-        assert "resumes from step 3" in messages and "step-4.part-1-of-3.pt is corrupt" in messages
+        assert "step 3 is loaded" in messages and "step-4.part-1-of-3.pt is corrupt" in messages
+    assert len(files_of(tmp_path / "a", 4)) == 3
+    ranks(2, save_at, tmp_path, [5])
     assert len(files_of(tmp_path / "a" / "superseded", 4)) == 3
 
 
@@ -106,7 +136,7 @@ def test_a_kill_between_the_sites_writes_resumes_from_the_step_before(ranks, tmp
 
 def test_without_a_usable_checkpoint_only_a_first_save_starts_anew(ranks, tmp_path):
     ranks(2, save_at, tmp_path, [3], "aa")
-    (file,) = files_of(tmp_path / "a", 3, 1)
+    file = files_of(tmp_path / "a", 3, 2)[0]  # It has weights.
     for harm, text in (truncate, "is corrupt"), (os.unlink, "is at no site"):
         harm(file)
         for _ in range(2):
@@ -163,15 +193,43 @@ def test_a_script_that_crashes_writes_its_files_and_does_not_abort(tmp_path):
     assert files_of(tmp_path / "a", 1, 0) and files_of(tmp_path / "b", 1, 1)
 
 
+def end_without_waiting(root):
+    """Returns the status with which the exit handler ends the process."""
+    job = Job(root)
+    job.train(0, 1, saves=[1]).checkpoints.wait()
+    with (
+        mock.patch.object(sites_module, "send_files", lambda *_: os._exit(0))
+        if dist.get_rank()
+        else nullcontext()
+    ):
+        job.train(1, 2, saves=[2])
+        with mock.patch("os._exit") if dist.get_rank() == 0 else nullcontext() as end:
+            scape.checkpoints._finish_saves()
+    return end.call_args.args, job.messages
+
+
+def test_a_lost_last_save_fails_the_process(ranks, tmp_path):
+    status, messages = ranks(2, end_without_waiting, tmp_path, may_fail=True)[0]
+    assert status == (1,) and "does not hold step 2 whole" in messages[-1]
+
+
 def save_unsound_weights(root):
     job = Job(root, keep=1)
     job.train(job.checkpoints.load(), 3, saves=[3])
     weight = job.model.hidden.weight.detach()
-    cases = {"have NaNs": float("nan"), "infinite": float("inf"), "are not rank 0's": 7.0}
-    for text, value in cases.items():
-        weight[0, 0] = value if dist.get_rank() else 0
+    job.state["second"] = torch.optim.SGD([other := torch.nn.Parameter(torch.ones(2, 2))])
+    cases = [
+        (weight, torch.nan, "'hidden.weight' got NaNs"),
+        (weight, torch.inf, "'hidden.weight' got infinities"),
+        (weight, 7.0, "are not rank 0's"),
+        (job.model.scale.view(1, 1), torch.nan, "'scale' got NaNs"),
+        (other.detach(), torch.nan, "'second' got NaNs"),
+    ]
+    for tensor, value, text in cases:
+        tensor[0, 0] = value if dist.get_rank() else 0
         with pytest.raises(scape.CheckpointError, match=f"rank 1: step 4 is not saved.*{text}"):
             job.checkpoints.save(4)
+        tensor[0, 0] = 0
     job.checkpoints.wait()
 
 
@@ -185,7 +243,7 @@ def save_without_loading(root):
         Job(root).train(0, 1, saves=[1])
     other = Job(root, make=partial(Model, 32))
     before = other.final_weights()
-    with pytest.raises(scape.CheckpointError, match="'tokens.weight' of 'model' was saved with"):
+    with pytest.raises(scape.CheckpointError, match="'model.tokens.weight' was saved with"):
         other.checkpoints.load()
     assert are_equal(before, other.final_weights())
 
@@ -197,15 +255,28 @@ def test_another_training_leaves_the_folder_alone(ranks, tmp_path):
     assert sorted(tmp_path.glob("[ab]/*")) == before
 
 
-def test_newer_and_diverged_checkpoints_are_set_aside(ranks, tmp_path):
+def test_only_a_save_sets_diverged_checkpoints_aside(ranks, tmp_path):
     ranks(2, save_at, tmp_path, [3])
     ranks(1, save_at, tmp_path, [4], "b")
     ranks(1, save_at, tmp_path, [5, 6], "a")
-    (step, _, _), (_, _, messages) = ranks(2, load, tmp_path)
-    assert step == 6 and "superseded" in messages and 4 in steps_in(tmp_path / "b" / "superseded")
     assert [step for step, *_ in ranks(2, load, tmp_path, "ab", 5)] == [5, 5]
-    assert steps_in(tmp_path / "a" / "superseded") == [6]
-    assert [step for step, *_ in ranks(2, load, tmp_path)] == [5, 5]
+    assert [step for step, *_ in ranks(2, load, tmp_path)] == [6, 6]
+    assert not [*tmp_path.glob("*/superseded")]
+    assert "does not continue steps 4" in ranks(2, go_back, tmp_path, "ab", None, 7)[1]
+    assert steps_in(tmp_path / "b" / "superseded") == [4]
+
+
+def go_back(root, sites, step, saved):
+    job = Job(root, sites)
+    job.train(job.checkpoints.load(step), saved, saves=[saved]).checkpoints.wait()
+    return " ".join(job.messages)
+
+
+def test_a_rollback_holds_when_another_site_returns(ranks, tmp_path):
+    ranks(2, save_at, tmp_path, [2, 5])
+    ranks(1, go_back, tmp_path, "a", 2, 3)
+    assert steps_in(tmp_path / "a" / "superseded") == [5]
+    assert [step for step, *_ in ranks(2, load, tmp_path)] == [3, 3]
 
 
 def test_a_site_that_has_only_waited_sets_nothing_aside(ranks, tmp_path):

@@ -107,7 +107,12 @@ def save_while_copies_stall(root):
     job, may_send, send = Job(root), threading.Event(), sites_module.send_files
     with mock.patch.object(sites_module, "send_files", lambda *a: (may_send.wait(), send(*a))):
         job.checkpoints.load()
-        job.train(0, 8, saves=range(1, 9))
+        job.train(0, 2, saves=[1, 2])
+        threads = threading.active_count()
+        job.train(2, 8, saves=range(3, 9))
+        for step in range(9, 31):
+            job.checkpoints.save(step)
+        assert len(steps_in(job.folder)) <= 6 and threading.active_count() <= threads + 5
         assert len(files_of(job.folder, part=1 - dist.get_rank())) == 0
         dist.barrier()
         may_send.set()
@@ -115,9 +120,9 @@ def save_while_copies_stall(root):
 
 
 @on_cpus
-def test_no_save_waits_for_the_copies(ranks, tmp_path):
+def test_slow_copies_hold_up_no_save_and_do_not_pile_up(ranks, tmp_path):
     ranks(2, save_while_copies_stall, tmp_path)
-    assert len(files_of(tmp_path / "a", 8)) == len(files_of(tmp_path / "b", 8)) == 3
+    assert len(files_of(tmp_path / "a", 30)) == len(files_of(tmp_path / "b", 30)) == 3
     assert len(steps_in(tmp_path / "a")) <= 3
 
 
@@ -218,10 +223,8 @@ def test_it_resumes_from_the_files_of_the_old_guide(ranks, tmp_path, way):
 
 def refuse_arguments(root):
     job = Job(root)
-    with pytest.raises(TypeError, match="none of scape's optimizers"):
-        scape.Checkpoints(root, {"model": job.model})
-    with pytest.raises(TypeError, match=r"state\['epoch'\] is a int"):
-        scape.Checkpoints(root, {**job.state, "epoch": 1})
+    with pytest.raises(TypeError, match="must map names to objects"):
+        scape.Checkpoints(root, [job.model])
     with pytest.raises(ValueError, match="keep is 0"):
         scape.Checkpoints(root, job.state, keep=0)
     with pytest.raises(ValueError, match="step is -1"):

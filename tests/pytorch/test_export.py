@@ -1,18 +1,19 @@
 # SPDX-License-Identifier: Apache-2.0
 """`python -m scape.export` gives the weights that deliver() would, bitwise."""
 
-import multiprocessing
+import json
 
 import machine
 import pytest
 import scape
 import torch
 import torch.distributed as dist
-from checkpointed import SHORT, are_equal, files_of, save_at
-from safetensors.torch import load_file
-from scape import export
+from checkpointed import SHORT, are_equal, exported, files_of, save_at
+from safetensors.torch import load_model
 from small_model import Model
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 
 class Conv1D(nn.Linear):
@@ -27,16 +28,6 @@ def mixed():
     model.tokens.bfloat16().register_forward_hook(lambda _, __, x: x.float())
     model.norm.register_forward_hook(lambda _, __, x: x.bfloat16())
     return model
-
-
-def exported(folder, *arguments):
-    """Runs the command in a process without a process group. Returns None if it fails."""
-    output = folder / "model.safetensors"
-    context = multiprocessing.get_context("fork")
-    process = context.Process(target=export.main, args=[[str(folder), str(output), *arguments]])
-    process.start()
-    process.join()
-    return load_file(output) if process.exitcode == 0 else None
 
 
 @pytest.mark.parametrize(
@@ -80,9 +71,48 @@ def test_it_says_what_it_passes_over(ranks, tmp_path, capfd):
     assert "no module 'teacher', only ['model']" in capfd.readouterr().err
     (file,) = files_of(tmp_path / "a", 4, 1)
     torch.save(0, file)
-    assert exported(tmp_path / "a", "--step", "4") is None
-    assert f"{file} is corrupt" in capfd.readouterr().err
     assert are_equal(exported(tmp_path / "a"), earlier)
+    (file,) = files_of(tmp_path / "a", 4, 0)
+    header, tensors = torch.load(file)
+    torch.save((json.dumps({**json.loads(header), "ranks": 0}), tensors), file)
+    assert exported(tmp_path / "a", "--step", "4") is None
+    assert "no usable checkpoint of step 4" in capfd.readouterr().err
+    assert "part-1-of-3.pt is corrupt" in (log := (tmp_path / "a" / "log").read_text())
+    assert f"{file} is corrupt" in log
+
+
+def prune(root, resumes):
+    """The model also has tied weights, and a frozen layer that is sharded over the replicas."""
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(4)))
+    model[2].weight, mask = model[1].weight, torch.rand(64, 64) < 0.5
+    fully_shard(model[3].requires_grad_(False), mesh=init_device_mesh("cpu", (2,)))
+    trained, how = [*model[:3].parameters()], {**SHORT, "damping": 0, "delay": 1}
+    optimizer = scape.SparseAdamW(trained, model=model, rank_local="3", **how)
+    checkpoints = scape.Checkpoints(root, {"model": model, "optimizer": optimizer})
+    for _ in range(checkpoints.load(), 5):
+        model[:3](torch.randn(8, 64) + dist.get_rank()).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        model[0].weight.detach().mul_(mask)
+    if not resumes:
+        checkpoints.save(5)
+    checkpoints.wait()
+    optimizer.deliver()
+    assert not model[0].weight[~mask].any()
+    weights = model.state_dict().items()
+    return {key: t.full_tensor() if hasattr(t, "to_local") else t for key, t in weights}
+
+
+@pytest.mark.gloo_only("the files do not depend on the device")
+def test_it_keeps_pruned_tied_and_frozen_weights(ranks, tmp_path):
+    expected = ranks(2, prune, tmp_path, False)[0]
+    assert are_equal(ranks(2, prune, tmp_path, True)[0], expected)
+    assert exported(tmp_path).keys() == expected.keys() - {"2.weight"}
+    model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(4)))
+    model[2].weight = model[1].weight
+    load_model(model, tmp_path / "model.safetensors")
+    assert are_equal(model.state_dict(), expected)
 
 
 def save_stages_with_experts(root, same_names):

@@ -35,12 +35,19 @@ def save_alone(root):
         with pytest.raises(RuntimeError, match="only 1 of 2 ranks have asked for full_state_dict"):
             get_optimizer_state_dict(job.model, job.optimizer, options=FULL)
     dist.barrier()
+    state = job.train(3, 4).optimizer.state_dict()
+    if dist.get_rank() == 1:
+        parts = state["state"][0]["scape"]
+        with pytest.raises(RuntimeError, match="only 1 of 2 ranks have saved their state_dict"):
+            torch.save(type(parts)({**parts}), root / "part.pt")  # as Accelerate rebuilds it
+        assert torch.load(root / "part.pt").keys() == parts.keys()
+    dist.barrier()
     lone_saves.PATIENCE_SECONDS = 60
     for _ in range(2):
         torch.save(job.train(3, 4).optimizer.state_dict(), io.BytesIO())
 
 
-def test_rank_0_alone_cannot_save_its_part(ranks, tmp_path):
+def test_a_rank_alone_cannot_save_its_part(ranks, tmp_path):
     ranks(2, save_alone, tmp_path)
 
 

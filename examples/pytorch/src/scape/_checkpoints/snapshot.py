@@ -31,7 +31,6 @@ from .state import State, is_stateful, leaves_of, parts_in
 
 LEAST_SHARED_BYTES = 1 << 14  # A smaller storage stays within its entry.
 _ALIGNMENT = 16  # the largest element
-_CPU = torch.device("cpu")
 
 Sizes = Mapping[str, int]  # This has the bytes of tensors, by the id of their content.
 
@@ -174,13 +173,14 @@ class Snapshot:
             self._shards.append((path, shard.box, shard.values))
             return "shard", len(self._shards) - 1
 
-        def stand_in(_: int, dtype: torch.dtype, __: int, shape: Any, *___: Any) -> torch.Tensor:
-            return torch.zeros((), dtype=dtype, device=_CPU).expand(shape)
+        def live(i: int, dtype: torch.dtype, *view: Any) -> torch.Tensor:
+            return spans[i].new_empty(0, dtype=dtype).set_(spans[i].untyped_storage(), *view[:3])
 
         try:
             paths = {id(leaf): path for path, leaf in reversed([*leaves_of(value, name)])}
             data = serialization.dumps(value, refer)
-            serialization.loads(data, _CPU, tensor=stand_in, shard=int, entry=str)
+            spans = [tensor for _, tensor, *_ in self._spans.values()]
+            serialization.loads(data, self._state.device, tensor=live, shard=int, entry=str)
         except Exception as error:  # pickle passes on the errors of any object.
             cause = str(error).rpartition("WeightsUnpickler error: ")[2].strip().partition("\n")[0]
             raise CheckpointError(f"state[{name!r}] cannot be saved: {cause}") from error

@@ -36,6 +36,7 @@ NOT_THE_OPTIMIZER = ("self", "super()", "self.accelerator", "model")
 NOT_TORCH = {
     "scape": "_asdict _fields _replace _getframe",
     "scape._check.watchdog": "_exit",
+    "scape.checkpoints": "_exit",
     "scape.integrations.accelerate": "_dataloaders _models _save_model_state_pre_hook _schedulers",
     "scape.integrations.lightning": "_num_ready_batches_reached _skip_backward "
     "_batches_that_stepped _logger_connector",
@@ -67,6 +68,7 @@ MAY_LOAD = {
     # Files of checkpoints.
     "scape._checkpoints.folder": [WEIGHTS_ONLY],
     "scape._checkpoints.migrations": [WEIGHTS_ONLY, "pickle.Unpickler"],  # with a list of classes
+    "scape._checkpoints.serialization": [WEIGHTS_ONLY, "pickle.Pickler"],
     "scape._state.rank_files": [WEIGHTS_ONLY],
     "scape._state.stored": ["pickle.Unpickler"],  # with a list of the classes that it accepts
     "scape.integrations._shared.untrained_models": [WEIGHTS_ONLY],

@@ -57,8 +57,14 @@ class Job:
 
     def final_weights(self):
         self.optimizer.deliver()
+        return self.whole_weights()
+
+    def whole_weights(self):
         weights = self.model.state_dict().items()
-        return {k: (t.full_tensor() if hasattr(t, "to_local") else t).cpu() for k, t in weights}
+        return {
+            k: (t.full_tensor() if hasattr(t, "to_local") else t).to("cpu", copy=True)
+            for k, t in weights
+        }
 
 
 def save_at(root, saves, sites="ab", options=None):

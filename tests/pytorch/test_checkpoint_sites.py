@@ -6,6 +6,7 @@ import shutil
 from contextlib import nullcontext
 from unittest import mock
 
+import machine
 import pytest
 import scape
 import torch
@@ -37,7 +38,7 @@ def go_on(root, sites, most_steps_lost):
     with pytest.warns(UserWarning, match=r"ranks \[0\] of 2 are lost, and their moments restart"):
         assert job.checkpoints.load() == 8 == job.schedule.last_epoch
     assert "only the files of ranks [1] remain" in job.messages[0]
-    weights = {name: each.clone() for name, each in job.final_weights().items()}
+    weights = job.final_weights()
     job.train(8, 10, saves=[9, 10]).checkpoints.wait()
     assert set(job.checkpoints.whole_steps().values()) == {10}
     return weights
@@ -57,6 +58,39 @@ def test_a_site_goes_on_from_its_own_weights(ranks, tmp_path, copied, sites):
         assert ranks(1, load, tmp_path, "b", 5) == [3]
     assert all(are_equal(x, saved) for x in ranks(len(sites), go_on, tmp_path, sites, 4))
     assert steps_in(tmp_path / "b") == [9, 10]
+
+
+def lose_the_copies(root, options):
+    job = Job(root, "aabb", **options)
+    with without_copies():
+        job.train(0, 4, saves=[4]).checkpoints.wait()
+    return job.whole_weights()
+
+
+def go_on_as_a_node(root, options):
+    job = Job(root, "bb", **options)
+    restarts_all = "save_mean_residual" in options
+    with nullcontext() if restarts_all else pytest.warns(UserWarning, match="are lost"):
+        assert job.checkpoints.load() == 4
+    assert job.optimizer.param_groups[0]["lr"] == pytest.approx(2e-3 * 0.95**4)
+    weights = job.whole_weights()
+    job.train(4, 5, saves=[5]).checkpoints.wait()
+    return weights
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({"sharded": True}, marks=machine.fsdp2_averages),
+        pytest.param({"ranks_per_node": 2}, marks=pytest.mark.slow),
+        {"save_mean_residual": True},
+    ],
+    ids=["fsdp2", "nodes", "mean"],
+)
+def test_a_site_of_several_ranks_goes_on(ranks, tmp_path, options):
+    saved = ranks(4, lose_the_copies, tmp_path, options)[0]
+    assert are_equal(exported(tmp_path / "b"), saved)
+    assert are_equal(ranks(2, go_on_as_a_node, tmp_path, options)[0], saved)
 
 
 def test_a_killed_save_costs_no_moments(ranks, tmp_path):

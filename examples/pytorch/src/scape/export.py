@@ -19,7 +19,7 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 
 from ._checkpoints import pretrained
-from ._checkpoints.final_weights import TIMEOUT, final_weights
+from ._checkpoints.final_weights import TIMEOUT, final_weights, trained_keys
 from ._checkpoints.folder import CheckpointError, Folder, sync
 from ._checkpoints.recovery import Recovery
 from ._checkpoints.sites import Sites
@@ -64,7 +64,7 @@ def _export(args: argparse.Namespace) -> str:
         else:
             file = Path(draft, pretrained.ADAPTER_FILE if is_folder else output.name)
             if file.name == pretrained.ADAPTER_FILE:
-                weights = pretrained.adapter_in(weights, config)
+                weights = pretrained.adapter_in(weights, config, trained_keys(saved, name))
             if is_folder:
                 Path(draft, "adapter_config.json").write_text(config["config"])
             _write_file(weights, file, step)

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import io
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from concurrent import futures
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -61,14 +61,14 @@ class Courier:
     def save(self, run: Run, key: Key, parts: dict[int, Part]) -> None:
         """Writes this rank's `parts`, and then empties that dict."""
         self._run, self._last, self._writing, self._unwritten = run, key, key, {}
-        self._writes = [in_background(partial(self._write, key, parts))]
-        self._request()
+        with self._requesting():
+            self._writes = [in_background(partial(self._write, key, parts))]
 
     def spread(self, key: Key) -> None:
         """Completes a checkpoint at all sites. Without a run, it deletes nothing."""
         self.wait_for_writes()
-        self._last, self._ready = key, self._ready + 1
-        self._request()
+        with self._requesting():
+            self._last, self._ready = key, self._ready + 1
 
     def end_run(self) -> None:
         self.wait()
@@ -93,10 +93,12 @@ class Courier:
         with suppress(PeerError, CheckpointError):
             self.wait()
 
-    def _request(self) -> None:
+    @contextmanager
+    def _requesting(self) -> Iterator[None]:
         with self._lock:
             is_idle = self._served == self._requested
             self._requested += 1
+            yield
             if is_idle:
                 self.sites.throttle.is_busy = True
                 self._worker = in_background(self._serve)
@@ -106,7 +108,7 @@ class Courier:
             while True:
                 served = self._round()
                 with self._lock:
-                    self._served = min(served, self._requested)
+                    self._served = served
                     if self._served == self._requested:
                         self.sites.throttle.is_busy = False
                         return

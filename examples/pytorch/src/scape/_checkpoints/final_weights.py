@@ -73,6 +73,12 @@ def final_weights(saved: SavedCheckpoint, name: str) -> dict[str, torch.Tensor]:
     return {plain_name(key): each for key, each in weights.items()}
 
 
+def trained_keys(saved: SavedCheckpoint, name: str) -> set[str]:
+    optimizers = (each for r in saved.ranks for each in saved.header(r)["optimizers"].values())
+    parameters = (p for optimizer in optimizers for each in optimizer["sets"] for p in each)
+    return {plain_name(key) for *_, keys in parameters for module, key in keys if module == name}
+
+
 def _whole(key: str, copies: list[Any]) -> torch.Tensor:
     first = copies[0]
     if isinstance(first, Shard):

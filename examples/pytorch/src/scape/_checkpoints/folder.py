@@ -92,8 +92,9 @@ def _verified(path: Path, key: Key, part: int) -> Part | str:
     """Returns a file's content, or what is wrong with it."""
     try:
         with zipfile.ZipFile(path) as archive:
-            for name in (name for name in archive.namelist() if "/data/" not in name):
-                archive.read(name)
+            for name in archive.namelist():
+                with archive.open(name) as member:
+                    member.read(0 if "/data/" in name else -1)
             header, tensors = content = _read(path)
             has_hashes = header["format"] == FORMAT
             if header["hashes"] != _hashes(tensors) if has_hashes else archive.testzip():

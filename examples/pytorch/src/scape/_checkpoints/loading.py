@@ -48,7 +48,7 @@ def load_checkpoint(sites: Sites, state: State, recovery: Recovery) -> int:
         return header["place"] == place and is_complete and has_sizes and all(boxes)
 
     reports = channel.gather(
-        (together(channel, needs_only_own_files), place[0], generator_ids(present))
+        (together(channel, needs_only_own_files), place[0], generator_ids(state))
     )
     is_same = all(each for each, *_ in reports)
     recovery.fetch(header["files"] if header and is_same else range(key[3]))
@@ -58,7 +58,7 @@ def load_checkpoint(sites: Sites, state: State, recovery: Recovery) -> int:
         first, seeds = saved.header(alike[0]), {}
         if rank == 0 and first["ranks"] != channel.size:
             announce(f"resharding the checkpoint of {first['ranks']} ranks for {channel.size}")
-        ranks = alike
+        ranks, notes = alike, _added(state, first["state"])
         if not is_same:
             others = sorted(
                 saved.ranks, key=lambda r: saved.header(r)["place"][1] != first["place"][1]
@@ -66,7 +66,7 @@ def load_checkpoint(sites: Sites, state: State, recovery: Recovery) -> int:
             ranks = [*dict.fromkeys([alike[0], *others])]
             absent = {name for r in ranks for name in saved.header(r)["optimizers"]}
             deliver(saved, absent - state.entries.keys(), state.entries)
-        values, notes = saved.values(state, live, ranks), _added(state, first["state"])
+        values = saved.values(state, live, ranks)
         if not is_own:
             # A generator is shared if it was equal on the saved ranks, or with one such rank, now.
             ids = [saved.header(r)["generators"] for r in alike if saved.header(r)["generators"]]
@@ -86,7 +86,7 @@ def load_checkpoint(sites: Sites, state: State, recovery: Recovery) -> int:
 
 def load_of_guide(sites: Sites, state: State, last: int | None) -> int:
     """Collective. Loads what the guide of 0.8.0 wrote, and returns its step, or 0 if nothing."""
-    channel, folder = sites.channel, sites.folder
+    channel, folder = sites.channel, sites.folder.path
     every = channel.gather(together(channel, lambda: migrations.newest_of_guide(folder, last)))
     if (newest := max(filter(None, every), default=None)) is None:
         return 0

@@ -6,11 +6,12 @@ from __future__ import annotations
 
 import copy
 import io
+import os
 import pickle
 import warnings
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
@@ -18,9 +19,6 @@ import torch.distributed.checkpoint as dcp
 from .._comm import plain
 from .._torch import internals
 from .state import State
-
-if TYPE_CHECKING:
-    from .folder import Folder
 
 _ONE_FILE = "checkpoint.pt"
 
@@ -83,31 +81,31 @@ class _Planner(dcp.DefaultLoadPlanner):  # type: ignore[misc]
         super().load_bytes(item, value)
 
 
-def newest_of_guide(folder: Folder, last: int | None) -> tuple[int, str] | None:
+def newest_of_guide(folder: Path, last: int | None) -> tuple[int, str] | None:
     """Returns the step and the name of the newest such checkpoint up to step `last`."""
-    names = folder.names()
+    names = os.listdir(folder) if folder.exists() else []
     numbered = (name for name in names if name.isascii() and name.isdigit())
-    found = [(int(name), name) for name in numbered if (folder.path / name / ".metadata").exists()]
+    found = [(int(name), name) for name in numbered if (folder / name / ".metadata").exists()]
     if _ONE_FILE in names:
         found.append((_read_file(folder)["step"], _ONE_FILE))
     return max((each for each in found if last is None or each[0] <= last), default=None)
 
 
-def values_of_guide(folder: Folder, name: str, state: State) -> dict[str, Any]:
+def values_of_guide(folder: Path, name: str, state: State) -> dict[str, Any]:
     """Returns what the entries of `state` load. It does not communicate."""
     if name == _ONE_FILE:
         return _read_file(folder)
     values = {entry: copy.deepcopy(state.value_of(entry)) for entry in state.entries}
-    reader = _Reader(folder.path / name)
+    reader = _Reader(folder / name)
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "torch.distributed is disabled")
             dcp.load(values, storage_reader=reader, planner=_Planner(), no_dist=True)
     except dcp.CheckpointException as error:
         cause, _ = error.failures[0]
-        raise ValueError(f"cannot read {folder.path / name}: {cause}") from cause
+        raise ValueError(f"cannot read {folder / name}: {cause}") from cause
     return values
 
 
-def _read_file(folder: Folder) -> dict[str, Any]:
-    return dict(torch.load(folder.path / _ONE_FILE, "cpu", weights_only=True, mmap=True))
+def _read_file(folder: Path) -> dict[str, Any]:
+    return dict(torch.load(folder / _ONE_FILE, "cpu", weights_only=True, mmap=True))

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +17,8 @@ ADAPTER_FILE = "adapter_model.safetensors"
 
 def config_of(module: Any) -> dict[str, Any]:
     """Returns what the export needs to know of such a model, or {} for any other."""
-    if isinstance(adapters := getattr(module, "peft_config", None), dict) and adapters:
-        name = min(adapters, key=lambda each: each != module.active_adapter)
+    adapters, name = getattr(module, "peft_config", {}), getattr(module, "active_adapter", None)
+    if isinstance(name, str) and name in adapters:
         config = {**adapters[name].to_dict(), "inference_mode": True}
         text = json.dumps(config, default=lambda x: sorted(x) if isinstance(x, set) else str(x))
         return {"adapter": name, "config": text}
@@ -27,21 +27,28 @@ def config_of(module: Any) -> dict[str, Any]:
         name = next((k.__name__ for k in kinds if k.__module__.startswith("transformers.")), "")
         generation = getattr(module, "generation_config", None)
         configs = {"config": module.config, "generation": generation}
-        texts = {k: json.dumps(c.to_dict(), default=str) for k, c in configs.items() if c}
+        texts = {
+            k: json.dumps(c.to_dict(), default=str, skipkeys=True)
+            for k, c in configs.items()
+            if hasattr(c, "to_dict")
+        }
         return {"class": name, **texts}
     return {}
 
 
-def adapter_in(weights: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the adapter's tensors, under the names that PEFT saves."""
+def adapter_in(
+    weights: Mapping[str, Any], config: Mapping[str, Any], trained: Collection[str]
+) -> dict[str, Any]:
+    """Returns the adapter's tensors, and any other `trained` ones, under the names of PEFT."""
     name, found = config.get("adapter", "default"), {}
     for key, tensor in weights.items():
         if name in (words := key.split(".")):
             del words[len(words) - 1 - words[::-1].index(name)]
             found[".".join(word for word in words if word != "modules_to_save")] = tensor
-    if not found:
-        raise CheckpointError(f"scape: the module has no PEFT adapter '{name}'")
-    return found
+    if not found or any(key.startswith("prompt_encoder.") for key in found):
+        raise CheckpointError(f"scape: the module's layers have no PEFT adapter '{name}'")
+    others = (key for key in trained if name not in key.split("."))
+    return {**found, **{key: weights[key] for key in others}}
 
 
 def save_model(weights: Mapping[str, Any], config: Mapping[str, Any], folder: Path) -> None:

@@ -16,6 +16,7 @@ import torch
 from .._model.parallel import is_distributed
 from .._model.parameters import local
 from .._model.storage import expect_present
+from .._torch.internals import is_module_state
 from .._watch.audit import listed
 from . import generators
 from .saved import Nested
@@ -156,7 +157,7 @@ class Restoration:
         return live
 
     def _plan_tensor(self, path: str, live: torch.Tensor, saved: Any, is_fixed: bool) -> Any:
-        memory = memory_of(live)
+        memory = memory_of(live) if local(live).numel() else (id(live),)
         is_fixed = is_fixed or isinstance(live, torch.nn.Parameter) or memory in self._trained
         saved = self._placed(path, live, saved, is_fixed and memory not in self._claims)
         if not (_is_writable(live) and _is_writable(saved)):
@@ -176,9 +177,7 @@ class Restoration:
 
     def _plan_mapping(self, path: str, live: Mapping[Any, Any], saved: Mapping[Any, Any]) -> Any:
         tensors = filter(torch.is_tensor, live.values())
-        is_model = hasattr(live, "_metadata") and all(
-            memory_of(t) not in self._claims for t in tensors
-        )
+        is_model = is_module_state(live) and all(memory_of(t) not in self._claims for t in tensors)
         if is_model:
             self._expect_keys(path, live, saved)
         content = {k: self._plan(f"{path}.{k}", live.get(k), v, is_model) for k, v in saved.items()}

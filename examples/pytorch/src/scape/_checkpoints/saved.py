@@ -11,7 +11,10 @@ from typing import Any
 
 import torch
 
+from .._comm.notices import announce
 from .._state.format import FAILED, Parts, rank_of
+from .._state.record import Record
+from .._torch.internals import pytree
 from . import migrations, serialization
 from .folder import Part
 from .shards import Shard, assembled, placed_alike
@@ -25,6 +28,20 @@ class Nested:
     """Stands in a container for an object that is an entry of its own."""
 
     name: str
+
+
+def _mark_as_incomplete(value: Any, parts: Parts) -> None:
+    """Makes an optimizer restart the moments of the lost ranks. Without their shards of a mean
+    residual no record can be loaded, so it then takes only its groups, and restarts all."""
+    rank = next(rank_of(key) for key in parts if key != "ranks")
+    parts[f"{rank}{FAILED}"] = torch.zeros(1, dtype=torch.uint8, device=_CPU)
+    if Record(parts[rank]).core.has_mean():
+        announce("with save_mean_residual, a lost site restarts all moments and the warm-up")
+        for each in pytree.tree_leaves(
+            value, lambda x: isinstance(x, dict) and "param_groups" in x
+        ):
+            if isinstance(each, dict):
+                each["state"] = {}
 
 
 class SavedCheckpoint:
@@ -107,10 +124,7 @@ class SavedCheckpoint:
                 for record in parts.values():
                     record._scape_is_verified = True
                 if self.present:
-                    key = next(key for key in parts if key != "ranks")
-                    parts[f"{rank_of(key)}{FAILED}"] = torch.zeros(
-                        1, dtype=torch.uint8, device=_CPU
-                    )
+                    _mark_as_incomplete(value, parts)
         return values
 
     def _decode(

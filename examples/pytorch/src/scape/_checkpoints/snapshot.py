@@ -24,6 +24,7 @@ from .._model.parallel import is_distributed
 from .._model.parameters import local
 from .._model.storage import expect_present
 from .._model.tensor_table import elements
+from .._torch.internals import is_module_state
 from . import generators, pretrained, serialization
 from .folder import CheckpointError, Part
 from .shards import shard_of
@@ -62,16 +63,16 @@ def shared_files(every: Sequence[Sizes], sites: Sequence[int]) -> list[Shared]:
 
 
 def memory_of(tensor: torch.Tensor) -> tuple[object, ...]:
-    """Returns a key that two tensors share if they are the same elements."""
-    tensor = local(tensor)
-    if tensor.layout != torch.strided or type(tensor.detach()) is not torch.Tensor:
+    """Returns a key that two tensors share if they are the same elements, or have none."""
+    own = local(tensor).detach()
+    if own.layout != torch.strided or type(own) is not torch.Tensor or own.is_nested:
         return (id(tensor),)
-    return tensor.data_ptr() or id(tensor), tensor.dtype, tensor.shape, tensor.stride()
+    return own.data_ptr(), own.dtype, own.shape, own.stride()
 
 
-def generator_ids(values: Mapping[str, Any]) -> dict[str, str]:
+def generator_ids(state: State) -> dict[str, str]:
     """Returns a hash of the state of each generator, by its path."""
-    leaves = (pair for name, value in values.items() for pair in leaves_of(value, name))
+    leaves = (pair for name, entry in state.given.items() for pair in leaves_of(entry, name))
     states = {path: generators.state_of(x) for path, x in leaves if generators.is_generator(x)}
     lists = {path: [x for _, x in leaves_of(state, "")] for path, state in states.items()}
     return {
@@ -226,13 +227,15 @@ class Snapshot:
             items = value.items() if isinstance(value, Mapping) else ()
             held = {k: memory_of(t) for k, t in items if isinstance(k, str) and torch.is_tensor(t)}
             is_trained = not trained.keys().isdisjoint(held.values())
-            if is_trained or name in state.modules or hasattr(value, "_metadata"):
+            if is_trained or name in state.modules or is_module_state(value):
                 modules[name] = (
                     name not in state.modules,
                     name not in state.modules and not is_trained,
                 )
                 first = {memory: key for key, memory in reversed(held.items())}
-                ties[name] = {key: first[at] for key, at in held.items() if first[at] != key}
+                ties[name] = {
+                    key: first[at] for key, at in held.items() if at[0] and first[at] != key
+                }
                 for key, memory in held.items():
                     keys[memory].append([name, key])
         listed = {p for module in state.modules.values() for p in module.parameters()}
@@ -244,7 +247,7 @@ class Snapshot:
         return {
             "state": {name: i for i, name in enumerate(values)},
             "shards": [[path, *box] for path, box, _ in self._shards],
-            "generators": generator_ids({n: v for n, v in values.items() if n not in modules}),
+            "generators": generator_ids(state),
             "node": state.leader._replica.ranks_per_node if state.leader else 1,
             "modules": sorted(modules, key=modules.__getitem__),
             "ties": ties,

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 
 from .._comm.communicator import digest
@@ -19,6 +20,7 @@ from .._state.local import persistent_tensors
 from .._torch.internals import pytree
 from ..optimizer import SparseOptimizer
 
+_FLOATS = torch.float16, torch.bfloat16, torch.float32, torch.float64
 _ATOMS = {type(None), bool, int, float, str}
 
 
@@ -26,9 +28,10 @@ def is_stateful(value: object) -> bool:
     return hasattr(value, "load_state_dict")
 
 
-def holds_only_atoms(value: object) -> bool:
-    """Such a sequence may be long, and has nothing that is restored in place."""
-    return isinstance(value, (list, tuple)) and _ATOMS.issuperset(map(type, value))
+def holds_only_atoms(value: Any) -> bool:
+    """Such a container may be large, and has nothing that is restored in place."""
+    items = value.values() if type(value) is dict else value
+    return type(value) in (dict, list, tuple) and _ATOMS.issuperset(map(type, items))
 
 
 def _is_parts(value: object) -> bool:
@@ -135,7 +138,8 @@ class State:
         models = [each._training.rank_local.model for each in self.optimizers.values()]
         for model in *models, *self.modules.values():
             found.update((t, name) for name, t in persistent_tensors(model).items())
-        plain = [(t, local(t).detach()) for t in found if t.is_floating_point() and not absence(t)]
+        floats = (t for t in found if t.dtype in _FLOATS and not is_lazy(t) and not absence(t))
+        plain = [(t, local(t).detach()) for t in floats]
         plain = [(t, x) for t, x in plain if type(x) is torch.Tensor and x.layout == torch.strided]
         sums = [x.sum(dtype=torch.float32).to(plain[0][1].device) for _, x in plain]
         counts: dict[tuple[str, str], int] = {}

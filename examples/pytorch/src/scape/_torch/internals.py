@@ -63,6 +63,11 @@ non_persistent_buffers = attrgetter("_non_persistent_buffers_set")
 DDP_LIST, DDP_IGNORED = "_ddp_params_and_buffers_to_ignore", "_ddp_ignored"
 
 
+def is_module_state(value: object) -> bool:
+    """Whether `value` is what a module's state_dict() has returned."""
+    return isinstance(value, dict) and hasattr(value, "_metadata")
+
+
 def plain_name(name: str) -> str:
     """Removes the prefixes that torch.compile and activation checkpointing add to a name."""
     return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")

@@ -54,7 +54,8 @@ _couriers: weakref.WeakSet[Courier] = weakref.WeakSet()
 _unconfirmed: dict[Path, tuple[Key, list[str], bool]] = {}
 # These models and optimizers have been given to load(), perhaps that of another folder.
 _loaded: weakref.WeakSet[Any] = weakref.WeakSet()
-os.register_at_fork(after_in_child=lambda: (_couriers.clear(), _unconfirmed.clear()))
+os.register_at_fork(after_in_child=_couriers.clear)
+os.register_at_fork(after_in_child=_unconfirmed.clear)
 
 
 @atexit.register

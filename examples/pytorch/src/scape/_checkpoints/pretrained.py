@@ -57,7 +57,7 @@ def save_model(weights: Mapping[str, Any], config: Mapping[str, Any], folder: Pa
         raise CheckpointError("scape: no model of Transformers or PEFT was saved; name a file")
     import transformers
 
-    kind = getattr(transformers, config["class"], None)
+    kind: Any = getattr(transformers, config["class"], None)
     if not hasattr(kind, "from_pretrained") or getattr(kind, "config_class", None) is None:
         raise CheckpointError(f"scape: Transformers has no model {config['class']}; name a file")
     with torch.device("meta"):

@@ -53,7 +53,8 @@ class Restoration:
         weights: Collection[str],
         seeds: Mapping[str, int],
     ) -> None:
-        self._seeds, self._loads, self._undoing = seeds, [], []
+        self._seeds, self._loads = seeds, list[tuple[Any, Any, Any]]()
+        self._undoing: list[Callable[[], object]] = []
         self._writes: list[Callable[[], object]] = []
         # The script's objects may be one at the start that were several at the save.
         self._claims: dict[object, Any] = {}

@@ -57,7 +57,7 @@ def _reduced(value: Any) -> tuple[Any, ...] | None:
     if isinstance(value, Mapping):
         return "plain", {**value}
     if isinstance(value, _BASES):
-        base = next(each for each in _BASES if isinstance(value, each))
+        base: Any = next(each for each in _BASES if isinstance(value, each))
         return "plain", str.__str__(value) if base is str else base(value)
     if hasattr(kind, "__float__") and not isinstance(value, (torch.Tensor, np.ndarray, complex)):
         return "plain", float(value)
@@ -81,7 +81,8 @@ def _array(data: torch.Tensor, description: Any, shape: tuple[int, ...] | None) 
 def _namedtuple(module: str, name: str, fields: tuple[str, ...], values: list[Any]) -> Any:
     kind = _class_named(module, name, tuple)
     if getattr(kind, "_fields", None) != fields:
-        kind = namedtuple(name.rpartition(".")[2], fields, rename=True)  # type: ignore[misc]
+        make: Any = namedtuple
+        kind = make(name.rpartition(".")[2], fields, rename=True)
     return tuple.__new__(kind, values)
 
 

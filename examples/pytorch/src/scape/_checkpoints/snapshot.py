@@ -255,7 +255,7 @@ class Snapshot:
             "optimizers": {name: self._sets_of(name, keys) for name in state.optimizers},
         }
 
-    def _sets_of(self, name: str, keys: Mapping[object, list[list[str]]]) -> dict[str, Any]:
+    def _sets_of(self, name: str, keys: Mapping[Any, list[list[str]]]) -> dict[str, Any]:
         """Tells the export which entries of the modules an optimizer trains, and how."""
         optimizer = self._state.optimizers[name]
         sets = [

@@ -68,8 +68,8 @@ class checkpoint_directory {
   //! written theirs or failed to. Throws checkpoint_error, and every kept set is still there, if
   //! the file cannot be written; and before that, if the folder cannot be read, or another job has
   //! it: one that has saved between this job's load() and its first save(), or one that has taken
-  //! over since. If a trained weight is NaN or infinite, or the ranks' trained weights
-  //! differ, all ranks throw checkpoint_error before they touch the folder.
+  //! over since. If a trained weight is NaN or infinite, or the ranks' trained weights differ, all
+  //! ranks throw checkpoint_error before they touch the folder.
   //!
   //! With saved_residuals::mean the ranks average their residuals over the communicator first. The
   //! running job keeps its own; after a load() every rank has the mean. Ranks that pass different
@@ -108,12 +108,11 @@ class checkpoint_directory {
   //! optimizer, whatever its ranks, nodes and buckets; returns nothing if the folder has no
   //! checkpoint files, or only those of a first save that was interrupted. Collective: all ranks
   //! take the same set, or all throw checkpoint_error, and weights, optimizer and this object are
-  //! as they were: if the folder or a file cannot be read, or if no set can be used. It moves
-  //! and deletes nothing. Needs host memory for a second copy of
-  //! this rank's state and shard of the weights. With `last`, for a training that goes back, only
-  //! sets up to this step count. Changes in flight are applied here unless the next step is
-  //! delayed. A set in "interrupted" comes first if it is the newest; the call then warns, and
-  //! returns the ranks that are lost.
+  //! as they were: if the folder or a file cannot be read, or if no set can be used. It moves and
+  //! deletes nothing. Needs host memory for a second copy of this rank's state and shard of the
+  //! weights. With `last`, for a training that goes back, only sets up to this step count. Changes
+  //! in flight are applied here unless the next step is delayed. A set in "interrupted" comes first
+  //! if it is the newest; the call then warns, and returns the ranks that are lost.
   //!
   //! Rank 0 warns of all that the call passes over. Going back takes effect with the next save().
   //!

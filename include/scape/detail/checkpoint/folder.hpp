@@ -57,8 +57,7 @@ struct checkpoint_folder {
     if (!rival) return;
     fail_checkpoint(who, concat({"another training saves to '", path.string(), "', as run-",
                                  rival->first, "-", rival->second,
-                                 "; stop one of the jobs and go on from the folder's newest "
-                                 "checkpoint, or give each job a folder of its own"}));
+                                 "; restart only one of the jobs, or give each its own folder"}));
   }
 
   [[nodiscard]] checkpoint_listing list(caller who) const {

@@ -305,10 +305,10 @@ TEST_CASE("sites resume together from the latest step that any of them has") {
     CHECK(warning_log::count() == 0);
   }
   SUBCASE("a missing file comes from another site") {
-    auto const want = d.files('a');
+    auto const whole = d.files('a');
     fs::remove(d.newest('a', 3));
     d.run("ab", 0, [](member& m) { CHECK(m.load(2).value().set.step == 2); });
-    CHECK((d.files('a') == want));
+    CHECK((d.files('a') == whole));
   }
 }
 

@@ -3,6 +3,7 @@
 
 import os
 import signal
+from contextlib import nullcontext
 from datetime import timedelta
 
 import machine
@@ -14,7 +15,7 @@ import torch.distributed.checkpoint as dcp
 from forking import Failure
 from saved_jobs import HALVES, LAST, NODES, OVERLAP, Job, by_tensor, expect_equal
 from scape._comm import standalone
-from scape._state import rank_files
+from scape._state import lone_saves, rank_files
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -57,12 +58,19 @@ def save(folder, model, optimizer):
     torch.save({**saved, "weights": weights}, folder / f"{dist.get_rank()}.pt")
 
 
+def saving_alone():
+    """A rank that has noticed no failure writes its file, and then misses the others."""
+    lone_saves.PATIENCE_SECONDS = 0
+    return pytest.raises(RuntimeError, match="ranks have saved their state_dict")
+
+
 def fail(folder, lost, unaware, options):
     """The `unaware` ranks save before the failure. The others have one more step."""
     job, rank = Job(**options), dist.get_rank()
     for step in range(STEPS):
         if step == STEPS - 1 and rank in unaware:
-            save(folder, job.model, job.optimizer)
+            with saving_alone():
+                save(folder, job.model, job.optimizer)
         job.step(100 * step + rank)
     job.optimizer.state_dict()
     dist.barrier()
@@ -271,7 +279,8 @@ def fail_sharded(folder):
     with pytest.raises(scape.PeerError):
         step()
     state = before if dist.get_rank() == 3 else optimizer.state_dict()
-    torch.save({"optimizer": state}, folder / f"{dist.get_rank()}.pt")
+    with saving_alone() if state is before else nullcontext():
+        torch.save({"optimizer": state}, folder / f"{dist.get_rank()}.pt")
     raise Saved
 
 

@@ -92,6 +92,8 @@ class SaveCache:
     whole_state: dict[str, Any] | None = None
     is_consolidated: bool = False  # This says on all ranks whether one has `whole_state`.
     residual_means: list[Any] = field(default_factory=list)
+    # A loaded state names the tensors, by set and index, that the script had edited when it saved.
+    edited: set[tuple[ParameterSet, int]] = field(default_factory=set)
 
 
 class Replica:
@@ -428,8 +430,7 @@ class Replica:
         return [bool(self.wants_change())] if self.regrouped else []
 
     def note_agreement(self, agreement: StepAgreement) -> None:
-        self.audit.note_hyperparameters(agreement.differences())
-        self.audit.note_weights(agreement.weights_differ())
+        self.audit.note_agreement(agreement)
         self.change = agreement.change_request
 
     def end_call(self) -> None:

@@ -11,6 +11,9 @@ from operator import attrgetter, methodcaller
 from typing import Any
 
 import torch
+import torch.utils._pytree
+
+pytree = torch.utils._pytree  # walks nested containers
 
 # Autograd.
 current_graph_task = torch._C._current_graph_task_id  # returns -1 outside a backward pass
@@ -58,6 +61,11 @@ is_in_bad_fork = torch.cuda._is_in_bad_fork
 parameter_table, buffer_table = attrgetter("_parameters"), attrgetter("_buffers")
 non_persistent_buffers = attrgetter("_non_persistent_buffers_set")
 DDP_LIST, DDP_IGNORED = "_ddp_params_and_buffers_to_ignore", "_ddp_ignored"
+
+
+def is_module_state(value: object) -> bool:
+    """Whether `value` is what a module's state_dict() has returned."""
+    return isinstance(value, dict) and hasattr(value, "_metadata")
 
 
 def plain_name(name: str) -> str:

@@ -117,6 +117,19 @@ def split_tensors():
         optimizer.average_gradients(theirs(model[2]))
 
 
+def drift_before_a_save(folder):
+    run = TensorParallel().train(range(3))
+    checkpoints = scape.Checkpoints(folder, {"model": run.model, "optimizer": run.optimizer})
+    run.model["shared"].data += run.part
+    with pytest.raises(scape.CheckpointError, match="not saved.* different 'shared'"):
+        checkpoints.save(3)
+    assert not [*folder.glob("run-*")]
+
+
+def test_copies_that_have_drifted_since_the_last_audit_are_not_saved(ranks, tmp_path):
+    ranks(2, drift_before_a_save, tmp_path)
+
+
 def tied_tensors():
     replica, stage, replicas, stages = grid()
     options = {"process_group": replicas, "pipeline_group": stages, "max_grad_norm": CLIP}

@@ -323,6 +323,8 @@ class Checkpoints:
             state = State(self._given)
             # The optimizers come first, since they may communicate.
             values = {name: state.value_of(name) for name in {**state.optimizers, **state.entries}}
+            for optimizer in state.optimizers.values():
+                optimizer._replica.audit.before_save()
             counts = state.nonfinite()
             if new := [each for each, n in counts.items() if n > self._nonfinite.get(each, 0)]:
                 what = new[0][1]

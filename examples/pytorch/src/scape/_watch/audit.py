@@ -367,7 +367,21 @@ class Audit:
                 raise RuntimeError(
                     f"scape: the ranks have different {listed(apart)}. {_EDIT_ALIKE}"
                 )
-        sums.update(dict.fromkeys(self.tables.known, OFFLOADED))
+        self._expect_equal_copies(names, sums)
+
+    def before_save(self) -> None:
+        """Collective. Raises RuntimeError for the differences that only the next audit would find,
+        but for those between the replicas' weights."""
+        if self._parts.meshes or self._declared.tied_groups:
+            names = {p.tensor: p.name for p in self._parameters if p.listed}
+            sums = _weight_checksums([*names], self._device)
+            self._expect_equal_copies(names, dict(zip(names, sums)))
+        self.expect_equal_hyperparameters()
+
+    def _expect_equal_copies(
+        self, names: Mapping[torch.Tensor, str], sums: Mapping[torch.Tensor, int]
+    ) -> None:
+        sums = {**sums, **dict.fromkeys(self.tables.known, OFFLOADED)}
         # All groups are compared first, since a rank may be in one that has found nothing.
         if faults := [*self._compare_copies(names, sums)]:
             raise RuntimeError(f"scape: {faults[0]}")

@@ -12,6 +12,14 @@ from .runner.job import Job
 from .runner.pytest_cases import run_pytest
 from .runner.report import SKIPPED
 
+# These programs run first. They make their inputs on the GPU, and so can afford long vectors.
+PRIMITIVES = (
+    "cuda_bench_partitioned_topk_mask",
+    "cuda_bench_packed_bitmask",
+    "cuda_bench_sparse_collectives",
+)
+ELEMENTS = 2**28
+
 
 @dataclass(frozen=True)
 class Part:
@@ -44,12 +52,15 @@ def primitives(job: Job) -> None:
     folder = job.node.programs / "bench/cuda"
     if not (listing := folder / "programs.txt").exists():
         return job.report.case(SKIPPED, "cuda_benchmarks; not built")
-    sizes = {"SCAPE_BENCH_ELEMENTS": "5000", "SCAPE_BENCH_CALLS": "1"} if job.tiny else {}
-    for name in filter(job.selection.search, listing.read_text().split()):
+    names = dict.fromkeys([*PRIMITIVES, *listing.read_text().split()])
+    for name in filter(job.selection.search, names):
         if not (folder / name).exists():
             job.report.case(SKIPPED, f"{name}; not built")
             continue
-        arguments = "--benchmark_counters_tabular=true", *job.options
+        sizes = {"SCAPE_BENCH_ELEMENTS": str(ELEMENTS)} if name in PRIMITIVES else {}
+        if job.tiny:
+            sizes = {"SCAPE_BENCH_ELEMENTS": "5000", "SCAPE_BENCH_CALLS": "1"}
+        arguments = "--benchmark_counters_tabular=true", "--benchmark_min_time=0.02", *job.options
         job.run(name, job.node.program([folder / name, *arguments], defaults=sizes))
 
 

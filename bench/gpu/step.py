@@ -108,7 +108,7 @@ def load(path: Path) -> ctypes.CDLL:
 def measure(
     method: AbstractContextManager[Step], steps: int, rounds: int, profiles: bool
 ) -> tuple[float, str]:
-    """Returns the milliseconds of all kernels, and a report. Without a profile, the elapsed ones."""
+    """Returns the milliseconds of all kernels, or else the elapsed ones, and a report."""
     torch.cuda.empty_cache()
     with method as step:
         for _ in range(steps + 2):
@@ -130,6 +130,10 @@ def reports(options: argparse.Namespace, name: str) -> Iterator[str]:
     library, shape = load(options.library), SHAPES[name]
     count = sum(rows * columns for rows, columns in shape.shard(1))
     profiles, rounds = not options.tiny, options.rounds
+    memory = torch.cuda.get_device_properties().total_memory
+    if count * 16 > memory:
+        yield f"{name}: skipped, since AdamW does not fit in the GPU's memory"
+        return
     peer = 0.0
     for dtype in dict.fromkeys(["float32", *options.dtypes]):
         method = adamw_step(shape, getattr(torch, dtype))
@@ -137,9 +141,14 @@ def reports(options: argparse.Namespace, name: str) -> Iterator[str]:
         peer = peer or total
         yield f"{name} ({count / 1e6:.0f} M), {dtype}, fused AdamW with clipping: {text}"
     for ranks, dtype in itertools.product(options.ranks, options.dtypes):
+        case = f"{name}, {dtype}, one of {ranks} ranks"
+        # Weights and gradient, the residual with masks and messages, and the shard's state.
+        if count * (2 * getattr(torch, dtype).itemsize + 7 + 16 / ranks) > memory:
+            yield f"{case}: skipped, since it does not fit in the GPU's memory"
+            continue
         method = scape_step(library, shape, getattr(torch, dtype), ranks, options.recipe)
         total, text = measure(method, 1 if options.tiny else PERIOD, rounds, profiles)
-        yield f"{name}, {dtype}, one of {ranks} ranks: {total / peer:.2f} of float32 AdamW, {text}"
+        yield f"{case}: {total / peer:.2f} of float32 AdamW, {text}"
 
 
 def main() -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 
 from .kernels import median_milliseconds
+from .parts import ELEMENTS
 
 
 def main() -> None:
@@ -18,7 +19,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True, help="gets topk.txt")
     parser.add_argument("--tiny", action="store_true", help="a rehearsal")
     options = parser.parse_args()
-    n = 4096 if options.tiny else int(os.environ.get("SCAPE_BENCH_ELEMENTS", 2**28))
+    n = 4096 if options.tiny else int(os.environ.get("SCAPE_BENCH_ELEMENTS", ELEMENTS))
     # torch gets the magnitudes for free, and need not turn its indices into a mask.
     magnitudes = torch.rand(n, device="cuda")
     options.out.mkdir(parents=True, exist_ok=True)

@@ -104,9 +104,9 @@ void lagged_mask_allgather_peer(benchmark::State& state) {
     job.comm.all_gather(job.ctx, all.first(all.size() / ranks), all, {});
     check(cudaMemsetAsync(job.mask.data(), 0, job.mask.span().size_bytes(), job.ctx.stream),
           "cudaMemsetAsync");
-    thrust_for_each(job.ctx, ranks * job.k,
-                    set_gathered_bit{indices.data(), job.k, job.layout.words_per_shard(),
-                                     job.mask.data()});
+    thrust_for_each(
+        job.ctx, ranks * job.k,
+        set_gathered_bit{indices.data(), job.k, job.layout.words_per_shard(), job.mask.data()});
   });
 }
 

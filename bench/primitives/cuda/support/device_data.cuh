@@ -27,7 +27,7 @@ inline std::int64_t from_environment(char const* name, std::int64_t otherwise) {
 
 //! Elements of a vector: SCAPE_BENCH_ELEMENTS, or far more than any cache holds.
 inline std::int64_t elements() {
-  static auto const n = from_environment("SCAPE_BENCH_ELEMENTS", std::int64_t{1} << 28);
+  static auto const n = from_environment("SCAPE_BENCH_ELEMENTS", std::int64_t{1} << 26);
   return n;
 }
 

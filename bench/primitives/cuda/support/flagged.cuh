@@ -23,8 +23,8 @@ struct mask_bit {
 template <class Input, class T>
 class flagged_select {
  public:
-  flagged_select(cuda_context const& ctx, Input in, std::int64_t n,
-                 std::span<mask_word const> mask, T* out)
+  flagged_select(cuda_context const& ctx, Input in, std::int64_t n, std::span<mask_word const> mask,
+                 T* out)
       : stream_(ctx.stream),
         in_(in),
         n_(n),
@@ -35,9 +35,9 @@ class flagged_select {
 
  private:
   std::size_t run(std::byte* temporary, std::size_t bytes) const {
-    check(cub::DeviceSelect::Flagged(temporary, bytes, in_, flags_, out_, count_.data(),
-                                     n_, stream_),
-          "cub::DeviceSelect::Flagged");
+    check(
+        cub::DeviceSelect::Flagged(temporary, bytes, in_, flags_, out_, count_.data(), n_, stream_),
+        "cub::DeviceSelect::Flagged");
     return bytes;
   }
 

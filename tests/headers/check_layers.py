@@ -39,7 +39,7 @@ LAYERS = {
     "step": "detail/step/*",
     "regrouping": "detail/regroup/* regroup",
     "optimizers": "optim/*",
-    "embedding": "detail/embedding detail/embedding/*",
+    "embedding": "detail/embedding/*",
     "checkpoint directory": "checkpoint detail/directory/*",
     "umbrella and C interface": "scape detail/c/*",
 }
@@ -88,8 +88,8 @@ def problems(includes):
 def binding_problems(folder):
     for path in sorted(folder.iterdir()):
         for header in re.findall(r"^#include <scape/(detail/.*?)>", path.read_text(), re.M):
-            if header != "detail/embedding.hpp":
-                yield f"{path} includes {header}; a binding may include only detail/embedding.hpp"
+            if header != "detail/embedding/interface.hpp":
+                yield f"{path} includes {header}; a binding gets only embedding/interface.hpp"
 
 
 def main():

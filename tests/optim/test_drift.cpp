@@ -8,7 +8,7 @@
 #include <limits>
 #include <vector>
 
-#include <scape/detail/embedding.hpp>
+#include <scape/detail/embedding/interface.hpp>
 
 #include "cases/drift.hpp"
 

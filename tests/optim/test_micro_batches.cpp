@@ -8,7 +8,7 @@
 #include <random>
 #include <thread>
 
-#include <scape/detail/base/division.hpp>
+#include <scape/detail/optimizer/division.hpp>
 
 #include "support/allocation_counter.hpp"
 #include "support/raises.hpp"

@@ -8,7 +8,7 @@
 
 #include <chrono>
 
-#include <scape/detail/embedding.hpp>
+#include <scape/detail/embedding/interface.hpp>
 
 namespace scape::pytorch {
 

@@ -6,7 +6,7 @@
 
 #include <nanobind/nanobind.h>
 
-#include <scape/detail/embedding.hpp>
+#include <scape/detail/embedding/interface.hpp>
 
 namespace scape::pytorch {
 

@@ -10,7 +10,7 @@
 #include <cstdint>
 #include <vector>
 
-#include <scape/detail/embedding.hpp>
+#include <scape/detail/embedding/interface.hpp>
 
 namespace scape::pytorch {
 

@@ -14,7 +14,7 @@
 #include <utility>
 #include <vector>
 
-#include <scape/detail/embedding.hpp>
+#include <scape/detail/embedding/interface.hpp>
 
 #ifdef __CUDACC__
 #include <scape/synchronize.cuh>

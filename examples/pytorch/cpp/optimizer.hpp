@@ -25,7 +25,7 @@
 #include <vector>
 
 #include <scape/context/host.hpp>
-#include <scape/detail/embedding.hpp>
+#include <scape/detail/embedding/interface.hpp>
 #include <scape/optim/adams.hpp>
 #include <scape/optim/adamw.hpp>
 #include <scape/optim/recipe.hpp>

@@ -2,13 +2,13 @@
 #pragma once
 
 //! @file
-//! The rules for falls and jumps of a learning rate, for _watch/schedule_watch.py.
+//! The rules for falls and jumps of a learning rate, for _step/schedule_watch.py.
 
 #include <nanobind/nanobind.h>
 
 #include <cstdint>
 
-#include <scape/detail/embedding.hpp>
+#include <scape/detail/embedding/interface.hpp>
 
 namespace scape::pytorch {
 

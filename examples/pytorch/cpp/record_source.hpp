@@ -14,7 +14,7 @@
 #include <span>
 #include <vector>
 
-#include <scape/detail/embedding.hpp>
+#include <scape/detail/embedding/interface.hpp>
 
 #include "record.hpp"
 

@@ -25,7 +25,7 @@
 #include <utility>
 #include <vector>
 
-#include <scape/detail/embedding.hpp>
+#include <scape/detail/embedding/interface.hpp>
 
 namespace scape::pytorch {
 namespace retention {

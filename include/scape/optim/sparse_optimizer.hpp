@@ -457,7 +457,7 @@ class sparse_optimizer {
   [[nodiscard]] detail::optimizer_step<C, Rule, Topology> on(detail::caller op,
                                                              context_type const& ctx,
                                                              Topology& topology) {
-    return {op, ctx, state_, topology};
+    return {{{op, ctx, state_, topology}}};
   }
   [[nodiscard]] auto on(detail::caller op, context_type const& ctx) { return on(op, ctx, flat_); }
   [[nodiscard]] loaded_state start_load(context_type const& ctx) {

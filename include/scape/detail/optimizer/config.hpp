@@ -9,7 +9,7 @@
 #include <string_view>
 
 #include <scape/detail/arithmetic/residual.hpp>
-#include <scape/detail/base/density_control.hpp>
+#include <scape/detail/optimizer/density_control.hpp>
 #include <scape/layout.hpp>
 #include <scape/optim/options.hpp>
 #include <scape/update_rule.hpp>

@@ -9,8 +9,8 @@
 #include <cstdint>
 #include <functional>
 
-#include <scape/detail/base/density_control.hpp>
 #include <scape/detail/optimizer/config.hpp>
+#include <scape/detail/optimizer/density_control.hpp>
 #include <scape/detail/optimizer/density_schedule.hpp>
 #include <scape/detail/optimizer/posted_rows.hpp>
 

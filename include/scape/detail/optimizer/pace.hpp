@@ -14,8 +14,8 @@
 #include <utility>
 #include <vector>
 
-#include <scape/detail/base/division.hpp>
 #include <scape/detail/host/runtime.hpp>
+#include <scape/detail/optimizer/division.hpp>
 #include <scape/detail/optimizer/posted_rows.hpp>
 #include <scape/layout.hpp>
 

@@ -3,7 +3,7 @@
 
 Each replica's time per micro-batch travels in the StepAgreement. All ranks derive a step's division
 from the times of the step LAG steps before it, so they agree without a further message. The
-arithmetic is the C++ library's, in detail/base/division.hpp.
+arithmetic is the C++ library's, in detail/optimizer/division.hpp.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
 The C++ step measures the times, and chooses by itself for a C++ trainer. Here all engines of all
 parts of a model need one density, since they share a link, and copies of a tensor must stay equal.
 So the times are summed along with the skip flag, and all ranks give that mean to the library's
-controller, in detail/base/density_control.hpp.
+controller, in detail/optimizer/density_control.hpp.
 """
 
 from __future__ import annotations

@@ -35,7 +35,6 @@ from .._torch.profiling import named
 from .._watch.agreement import StepAgreement
 from .._watch.audit import Audit
 from .._watch.edits import Edits
-from .._watch.schedule_watch import ScheduleWatch
 from .delay import Delay, TailGroups
 from .division import Pace, Shares
 from .gradient_queue import GradientQueue
@@ -43,6 +42,7 @@ from .life_cycle import Status
 from .link_follower import LinkFollower
 from .local_optimizer import LocalOptimizer
 from .private_parts import PrivateParts
+from .schedule_watch import ScheduleWatch
 from .second_optimizer import SecondOptimizer
 from .worker import StreamWorker, ThreadedStreamWorker, Worker
 

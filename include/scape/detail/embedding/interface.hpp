@@ -17,8 +17,6 @@
 #include <utility>
 #include <vector>
 
-#include <scape/detail/base/density_control.hpp>
-#include <scape/detail/base/division.hpp>
 #include <scape/detail/base/huge_pages.hpp>
 #include <scape/detail/base/xxh64.hpp>
 #include <scape/detail/checkpoint/loader.hpp>
@@ -26,6 +24,8 @@
 #include <scape/detail/checkpoint/retention.hpp>
 #include <scape/detail/comm/channel_count.hpp>
 #include <scape/detail/embedding/embedded_node.hpp>
+#include <scape/detail/optimizer/density_control.hpp>
+#include <scape/detail/optimizer/division.hpp>
 #include <scape/detail/optimizer/warm_up_sizes.hpp>
 #include <scape/detail/regroup/choice.hpp>
 #include <scape/detail/regroup/move.hpp>

@@ -42,10 +42,13 @@ def load_checkpoint(sites: Sites, state: State, recovery: Recovery) -> int:
     def needs_only_own_files() -> bool:
         if header is None or recovery.present or header["ranks"] != channel.size:
             return False
-        boxes = (shard_of(live[path]).box == box for path, *box in header["shards"] if path in live)
-        is_complete = state.optimizers.keys() >= {*header["optimizers"]}
-        has_sizes = all(path in live or 0 not in box[2] for path, *box in header["shards"])
-        return header["place"] == place and is_complete and has_sizes and all(boxes)
+        boxes = {path: shard_of(each).box for path, each in live.items() if header["shards"]}
+        fit = (
+            box == boxes[path] if path in boxes else box in boxes.values()
+            for path, *box in header["shards"]
+        )
+        has_optimizers = state.optimizers.keys() >= {*header["optimizers"]}
+        return header["place"] == place and has_optimizers and all(fit)
 
     reports = channel.gather(
         (together(channel, needs_only_own_files), place[0], generator_ids(state))

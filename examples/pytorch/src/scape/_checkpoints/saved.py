@@ -90,7 +90,7 @@ class SavedCheckpoint:
         alike = [r for r in self.ranks if self.header(r)["place"][0] == place[0]]
         number, alike = (place[1], alike) if alike else (rank, self.ranks)
         is_own = number < len(alike)
-        if self.present and size == self.header(alike[0])["ranks"]:
+        if size == self.header(alike[0])["ranks"] and (self.present or rank in alike):
             number = alike.index(rank) if (is_own := rank in alike) else number
         number %= len(alike)
         return alike[number:] + alike[:number], is_own

@@ -15,16 +15,18 @@ from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import partial
 from pathlib import Path, PurePath
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
 
+from .._torch.internals import TENSOR_UNPICKLER
 from . import generators
 
 _FACTORIES: list[Any] = [None, int, float, list, dict, set]  # those of a defaultdict
 _BASES = int, float, str, bytes, list, tuple, set, frozenset
+_NATIVE = {OrderedDict, Counter, torch.Size, torch.Tensor, type, FunctionType}
 _MOST_GPUS = 64
 
 
@@ -36,7 +38,7 @@ def rebuild(kind: str, *arguments: Any) -> Any:
 def _reduced(value: Any) -> tuple[Any, ...] | None:
     """Returns the arguments of rebuild(), or None to leave `value` to torch."""
     kind = type(value)
-    if kind in (OrderedDict, Counter, torch.Size) or kind in torch.serialization.get_safe_globals():
+    if kind in _NATIVE or kind in torch.serialization.get_safe_globals():
         return None
     if (kind in (np.ndarray, np.memmap) or isinstance(value, np.generic)) and value.dtype != object:
         data = torch.from_numpy(np.array(value, order="C").reshape(-1).view(np.uint8))
@@ -62,6 +64,15 @@ def _reduced(value: Any) -> tuple[Any, ...] | None:
     if hasattr(kind, "__float__") and not isinstance(value, (torch.Tensor, np.ndarray, complex)):
         return "plain", float(value)
     return None
+
+
+def is_usual(value: Any) -> bool:
+    """Whether the pickle of any plain module may have this object, function or class."""
+    if isinstance(value, (torch.Tensor, torch.dtype, dict)) or value is OrderedDict:
+        return True
+    name = getattr(value, "__name__", "")
+    is_storage = isinstance(value, type) and value.__module__ == "torch" and "Storage" in name
+    return value is rebuild or is_storage or name == TENSOR_UNPICKLER
 
 
 def _class_named(module: str, name: str, base: type) -> Any:
@@ -91,6 +102,7 @@ _BUILDERS: dict[str, Callable[..., Any]] = {
     "generator": lambda kind, state: generators.with_state(generators.seeded(kind), state),
     "enum": lambda module, name, x: (_class_named(module, name, Enum) or (lambda x: x))(x),
     "namedtuple": _namedtuple,
+    "integer": partial(torch.tensor, device="cpu"),
     "path": Path,
     "deque": deque,
     "defaultdict": lambda factory, items: defaultdict(_FACTORIES[factory], items),

@@ -24,7 +24,9 @@ from .._model.parallel import is_distributed
 from .._model.parameters import local
 from .._model.storage import expect_present
 from .._model.tensor_table import elements
+from .._state.format import KEY
 from .._torch.internals import is_module_state
+from ..optimizer import SparseOptimizer
 from . import generators, pretrained, serialization
 from .folder import CheckpointError, Part
 from .shards import shard_of
@@ -62,10 +64,14 @@ def shared_files(every: Sequence[Sizes], sites: Sequence[int]) -> list[Shared]:
     return files
 
 
+def _is_dense(tensor: torch.Tensor) -> bool:
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter)
+    return is_plain and tensor.layout == torch.strided and not tensor.is_nested
+
+
 def memory_of(tensor: torch.Tensor) -> tuple[object, ...]:
     """Returns a key that two tensors share if they are the same elements, or have none."""
-    own = local(tensor).detach()
-    if own.layout != torch.strided or type(own) is not torch.Tensor or own.is_nested:
+    if not _is_dense(own := local(tensor)):
         return (id(tensor),)
     return own.data_ptr(), own.dtype, own.shape, own.stride()
 
@@ -161,11 +167,18 @@ class Snapshot:
         """Raises CheckpointError for a value that a load would refuse."""
         entry, lent = self._state.entries[name], self._records
         if name in self._state.modules:
-            tensors = (local(t).detach() for t in (*entry.parameters(), *entry.buffers()))
-            dense = (t for t in tensors if type(t) is torch.Tensor and t.layout == torch.strided)
-            lent = {*map(_storage_id, dense)}
+            tensors = map(local, (*entry.parameters(), *entry.buffers()))
+            lent = {*map(_storage_id, filter(_is_dense, tensors))}
+
+        placeholders = set[int]()
+        # A trial load takes long for many tensors, and the usual model and optimizer need none.
+        needs_trial = name not in self._state.modules and name not in self._state.optimizers
 
         def refer(each: Any) -> tuple[Any, ...] | None:
+            nonlocal needs_trial
+            needs_trial = needs_trial or not serialization.is_usual(each)
+            if id(each) in placeholders:
+                return "integer", int(each)
             if is_stateful(each) and not is_stateful(entry) and id(each) in paths:
                 return "entry", paths[id(each)]
             if not (isinstance(each, torch.Tensor) and is_distributed(each)):
@@ -178,10 +191,17 @@ class Snapshot:
             return spans[i].new_empty(0, dtype=dtype).set_(spans[i].untyped_storage(), *view[:3])
 
         try:
-            paths = {id(leaf): path for path, leaf in reversed([*leaves_of(value, name)])}
+            if isinstance(entry, SparseOptimizer):  # It has a 0 for each parameter.
+                paths, placeholders = (
+                    {},
+                    {id(x[KEY]) for x in value["state"].values() if torch.is_tensor(x.get(KEY))},
+                )
+            else:
+                paths = {id(leaf): path for path, leaf in reversed([*leaves_of(value, name)])}
             data = serialization.dumps(value, refer)
             spans = [tensor for _, tensor, *_ in self._spans.values()]
-            serialization.loads(data, self._state.device, tensor=live, shard=int, entry=str)
+            if needs_trial:
+                serialization.loads(data, self._state.device, tensor=live, shard=int, entry=str)
         except Exception as error:  # pickle passes on the errors of any object.
             cause = str(error).rpartition("WeightsUnpickler error: ")[2].strip().partition("\n")[0]
             raise CheckpointError(f"state[{name!r}] cannot be saved: {cause}") from error
@@ -193,7 +213,7 @@ class Snapshot:
         if not isinstance(t, torch.Tensor):
             return None
         expect_present(t, "a tensor", ValueError)
-        if type(t) is not torch.Tensor or t.layout != torch.strided or t.is_nested:
+        if type(t) is not torch.Tensor or not _is_dense(t):
             return None
         self._seen.append(t)
         storage, size = _storage_id(t), t.element_size()
@@ -212,7 +232,10 @@ class Snapshot:
     def _hash(self, tensor: torch.Tensor) -> int:
         """Hashes the elements in the order of their memory, once for each range of bytes."""
         dense = local(tensor).detach()
-        is_packed = dense.stride() == torch.empty_like(dense, device="meta").stride()
+        is_packed = (
+            dense.is_contiguous()
+            or dense.stride() == torch.empty_like(dense, device="meta").stride()
+        )
         flat = elements(dense if is_packed else dense.clone()).view(torch.uint8)
         if (key := (flat.data_ptr(), flat.nbytes)) not in self._hashes:
             # The tensor keeps its address from reuse.

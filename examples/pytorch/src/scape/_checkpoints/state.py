@@ -136,7 +136,7 @@ class State:
             found.update((p, name) for group in groups for p in group["params"])
         found.update((p.tensor, p.name) for name in self.optimizers for p in self.trained(name))
         models = [each._training.rank_local.model for each in self.optimizers.values()]
-        for model in *models, *self.modules.values():
+        for model in dict.fromkeys([*models, *self.modules.values()]):
             found.update((t, name) for name, t in persistent_tensors(model).items())
         floats = (t for t in found if t.dtype in _FLOATS and not is_lazy(t) and not absence(t))
         plain = [(t, local(t).detach()) for t in floats]

@@ -64,6 +64,8 @@ def find_targets() -> dict[str, Path]:
         for name in re.findall(r"add_(?:executable|custom_target|docs)\((\w+)", text):
             own_folder = path.parent / name
             targets[name] = own_folder if own_folder.is_dir() else path.parent
+        for name in re.findall(r"add_library\((\w+) SHARED", text):
+            targets[f"lib{name}.so"] = path.parent
     for pattern, prefix in (  # one target per file
         ("bench/primitives/bench_*.cpp", ""),
         ("bench/primitives/cuda/bench_*.cu", "cuda_"),

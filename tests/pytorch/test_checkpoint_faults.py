@@ -333,3 +333,17 @@ def test_no_file_is_unpickled_freely(ranks, tmp_path):
         assert ranks(1, load, tmp_path, may_fail=True)[0].startswith("CheckpointError")
         shutil.rmtree(folder)
     assert not foreign.path.exists()
+
+
+def save_after_unequal_rates(root, step):
+    job = Job(root, "aa", keep=1).train(0, step - 1, saves=[step - 1])
+    job.optimizer.param_groups[0]["lr"] /= 1 + dist.get_rank()
+    job.train(step - 1, step)
+    with pytest.raises(scape.CheckpointError, match=r"lr of group 0 .* differs"):
+        job.checkpoints.save(step)
+    job.checkpoints.wait()
+
+
+def test_a_delayed_step_with_unequal_rates_replaces_no_checkpoint(ranks, tmp_path):
+    ranks(2, save_after_unequal_rates, tmp_path, 6)
+    assert steps_in(tmp_path / "a") == [5]

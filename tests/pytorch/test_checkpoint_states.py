@@ -275,19 +275,32 @@ def test_the_weights_alone_are_the_delivered_ones(ranks, tmp_path):
     assert are_equal(ranks(1, load_the_weights, tmp_path)[0], expected)
 
 
-def keep_the_best(root, step):
+def keep_the_best(root, step, main_kind, best_kind):
     job = Job(root, "aa")
-    best = scape.Checkpoints(root / "best", {"model": job.model}, keep=1)
+    ema = copy.deepcopy(job.model.state_dict())
+    kinds = {"module": job.model, "dict": job.model.state_dict(), "ema": ema}
+    job.state.update(model=kinds[main_kind], ema=ema)
+    best = scape.Checkpoints(root / "best", {"model": kinds[best_kind]}, keep=1)
     job.train(job.checkpoints.load(), step, saves=[step])
     best.save(step)
     best.wait(), job.checkpoints.wait()
     assert scape.Checkpoints(root / "best", {"model": (model := Model())}).load() == step
-    assert are_equal(model.state_dict(), job.model.state_dict())
+    assert are_equal(model.state_dict(), ema if best_kind == "ema" else job.model.state_dict())
 
 
-def test_a_second_folder_holds_the_best_model(ranks, tmp_path):
+@pytest.mark.parametrize("kinds", [("module", "module"), ("dict", "module"), ("module", "ema")])
+def test_a_second_folder_holds_the_best_model(ranks, tmp_path, kinds):
     for step in 2, 4:
-        ranks(2, keep_the_best, tmp_path, step)
+        ranks(2, keep_the_best, tmp_path, step, *kinds)
+
+
+def evaluate_an_empty_folder(root):
+    with pytest.raises(scape.CheckpointError, match="no weights of step 90"):
+        scape.Checkpoints(root, {"model": Model()}).load(90)
+
+
+def test_the_weights_of_a_step_must_exist(ranks, tmp_path):
+    ranks(1, evaluate_an_empty_folder, tmp_path / "mistyped")
 
 
 def save_renormed_table(root):

@@ -52,7 +52,7 @@ _MOST_STEPS = 10**18 - 1
 _couriers: weakref.WeakSet[Courier] = weakref.WeakSet()
 # For each folder, this has the last save whose outcome the script has not waited for.
 _unconfirmed: dict[Path, tuple[Key, list[str], bool]] = {}
-# These models and optimizers have been given to load(), perhaps that of another folder.
+# These parts of a State.memory() have been given to load(), perhaps that of another folder.
 _loaded: weakref.WeakSet[Any] = weakref.WeakSet()
 os.register_at_fork(after_in_child=_couriers.clear)
 os.register_at_fork(after_in_child=_unconfirmed.clear)
@@ -187,7 +187,8 @@ class Checkpoints:
 
         Raises:
             CheckpointError: on all ranks, if the folders have checkpoints but none can be read, or
-                it is of another model. The state is then unchanged.
+                it is of another model, or the weights alone of `step` are asked of an empty folder.
+                The state is then unchanged.
             ValueError: if the optimizer cannot load its state. The state is then unchanged.
             PeerError: if a rank is lost.
         """
@@ -197,12 +198,14 @@ class Checkpoints:
         self._run, recovery = None, Recovery(courier.sites, last)
         if (key := recovery.key) is None:
             reached = load_of_guide(courier.sites, state, last)
+            if last and not reached and state.leader is None:
+                raise CheckpointError(f"scape: {self._folder.path} has no weights of step {last}")
         else:
             reached = load_checkpoint(courier.sites, state, recovery)
         self._last, self._back_to = key and (key, self._training_id), last
         self._seen = {seen: set() for listing in recovery.found.values() for seen in listing}
         self._may_begin, self._may_spread = True, bool(key) and not recovery.present
-        _loaded.update([*state.modules.values(), *state.optimizers.values()])
+        _loaded.update(state.memory())
         for kind, count in state.nonfinite().items():
             self._nonfinite[kind] = max(count, self._nonfinite.get(kind, 0))
         if key and self._may_spread and last is None:
@@ -324,7 +327,7 @@ class Checkpoints:
             # The optimizers come first, since they may communicate.
             values = {name: state.value_of(name) for name in {**state.optimizers, **state.entries}}
             for optimizer in state.optimizers.values():
-                optimizer._replica.audit.before_save()
+                optimizer._replica.expect_sound()
             counts = state.nonfinite()
             if new := [each for each, n in counts.items() if n > self._nonfinite.get(each, 0)]:
                 what = new[0][1]
@@ -339,8 +342,7 @@ class Checkpoints:
         except Exception as error:  # The other ranks must learn of every error.
             refusal = f"step {step} is not saved, because {without_prefix(error) or repr(error)}"
             return None, own._replace(refusal=refusal), error
-        objects = *state.modules.values(), *state.optimizers.values()
-        may_begin = self._may_begin or any(each in _loaded for each in objects)
+        may_begin = self._may_begin or any(each in _loaded for each in state.memory())
         own = own._replace(may_begin=may_begin, place=place)
         return snapshot, own._replace(sizes=snapshot.sizes, weights=snapshot.weights), None
 

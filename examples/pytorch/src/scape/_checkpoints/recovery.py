@@ -196,7 +196,7 @@ class Recovery:
             reasons.append(
                 f"only the files of ranks {self.present} remain, without the last update"
             )
-        elif self._faults:
+        elif self._faults and len(self.found) > 1:
             reasons.append("a corrupt file is replaced where another site has it")
         if reasons:
             warn(self._sites, "; ".join([f"step {reached[1]} is loaded", *reasons]))

@@ -104,6 +104,15 @@ class State:
         is_nccl = dist.is_initialized() and dist.get_backend() == "nccl"
         return torch.device(torch.cuda.current_device() if has_gpu or is_nccl else "cpu")
 
+    def memory(self) -> list[object]:
+        """Returns the optimizers and the tensors' storages, by which another state can tell that it
+        has the same model, be that a module or its state_dict()."""
+        leaves = [leaf for name, entry in self.given.items() for _, leaf in leaves_of(entry, name)]
+        leaves += (p for module in self.modules.values() for p in module.parameters())
+        tensors = (local(x) for x in leaves if torch.is_tensor(x) and not is_lazy(x))
+        storages = (x.untyped_storage() for x in tensors if x.layout == torch.strided)
+        return [*self.modules.values(), *self.optimizers.values(), *storages]
+
     def trained(self, name: str) -> list[Parameter]:
         """Returns the parameters that an optimizer syncs between its replicas."""
         sets = self.optimizers[name]._replica.parameter_sets

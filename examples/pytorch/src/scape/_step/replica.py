@@ -455,6 +455,11 @@ class Replica:
     def in_flight(self) -> bool:
         return any(parameter_set.in_flight for parameter_set in self.parameter_sets)
 
+    def expect_sound(self) -> None:
+        """Collective. Raises RuntimeError if a run that resumed from this state could not go on."""
+        self.join()
+        self.audit.before_save(self.delay.agreement if self.delay else None)
+
     def notice_edits(self) -> None:
         """Looks for edits of the weights. Call it before deliver(), so that the pending update is
         not applied to weights that the script has replaced."""

@@ -212,6 +212,9 @@ class Audit:
         hyperparameters differ, it asks for an audit."""
         differences = agreement.differences()
         self._note_flag(agreement.weights_differ() | differences.any())
+        self._add_differences(differences)
+
+    def _add_differences(self, differences: torch.Tensor) -> None:
         if self._differences is not None and self._differences.shape == differences.shape:
             differences |= self._differences
         self._differences = differences
@@ -369,9 +372,11 @@ class Audit:
                 )
         self._expect_equal_copies(names, sums)
 
-    def before_save(self) -> None:
+    def before_save(self, pending: StepAgreement | None) -> None:
         """Collective. Raises RuntimeError for the differences that only the next audit would find,
-        but for those between the replicas' weights."""
+        but for those between the replicas' weights. `pending` is that of a delayed step."""
+        if pending is not None:
+            self._add_differences(pending.differences())
         if self._parts.meshes or self._declared.tied_groups:
             names = {p.tensor: p.name for p in self._parameters if p.listed}
             sums = _weight_checksums([*names], self._device)

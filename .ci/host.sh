@@ -130,7 +130,7 @@ lint_types() {
     --cache-dir=build/lint/mypy_user tests/consumer/typed_script.py
 }
 
-# shellcheck, ruff and mypy on all those files, and clang-tidy on the ones that differ from the base.
+# The same, but clang-tidy checks only the files that differ from the base.
 lint_changed() {
   local base=${SCAPE_CI_BASE:-$(git log -1 --format=%H -- include/scape/version.hpp)}
   python3 .ci/lint_self_test.py

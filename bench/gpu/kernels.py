@@ -23,7 +23,7 @@ class KernelTime:
 
 def median_milliseconds(work: Callable[[], object], calls: int, rounds: int = 3) -> float:
     """The median over `rounds` of the mean time of `calls` calls that follow each other."""
-    times = []
+    times: list[float] = []
     for _ in range(rounds):
         start, stop = (torch.Event("cuda", enable_timing=True) for _ in range(2))
         start.record()

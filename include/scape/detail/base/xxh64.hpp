@@ -13,6 +13,8 @@
 #include <cstring>
 #include <span>
 
+#include <scape/config.hpp>
+
 namespace scape::detail {
 
 static_assert(std::endian::native == std::endian::little, "the input is read as little-endian");

@@ -23,7 +23,6 @@ from reference import (
     loss,
     mlp,
     no_warning,
-    one_warning,
     ours,
     theirs,
     train,
@@ -234,15 +233,16 @@ def refusals():
     train(model, optimizer, 3)
     with pytest.raises(RuntimeError, match=r"call deliver\(\)"):
         optimizer.adamw_state_dict()
-    optimizer.param_groups[0]["density"] = 0.1 + 0.1 * dist.get_rank()
     loss(model, 3).backward()
     with pytest.raises(RuntimeError, match=r"deliver\(\) is not possible between"):
         optimizer.deliver()
-    with one_warning("density of group 0"):
-        optimizer.step()
-        train(model, optimizer, [4])
+    optimizer.step()
+    optimizer.deliver()
+    assert optimizer.adamw_state_dict()["state"][0]["step"] == 4
+    optimizer.param_groups[0]["density"] = 0.1 + 0.1 * dist.get_rank()
+    with pytest.raises(RuntimeError, match="density of group 0"):
+        train(model, optimizer, [4, 5])
         optimizer.deliver()
-    assert optimizer.adamw_state_dict()["state"][0]["step"] == 5
 
 
 def replaced():

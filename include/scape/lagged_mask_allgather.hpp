@@ -44,20 +44,26 @@ class lagged_mask_allgather {
  public:
   using context_type = typename C::context_type;
 
+  //! The number of masks in the ring.
+  //! @param lag  as for the constructor
   [[nodiscard]] static std::int64_t slots(int lag) noexcept { return std::max(lag, 1); }
   //! Words of the caller's storage. With these, the mask of step t stays valid after
-  //! start(t + lag), until wait(t + lag). Throws argument_error if the lag exceeds max_lag.
+  //! start(t + lag), until wait(t + lag).
+  //! @param layout, lag  as for the constructor
+  //! Throws argument_error if the lag exceeds max_lag.
   [[nodiscard]] static std::int64_t storage_words(layout const& layout, int lag) {
     auto const compact = compact_storage_words(layout, lag);
     return compact + slots(lag) * (layout.mask_words() + seal_words * layout.shards());
   }
   //! About half of that, for callers that are done with the mask of step t at start(t + lag).
+  //! @param layout, lag  as for the constructor
   [[nodiscard]] static std::int64_t compact_storage_words(layout const& layout, int lag) {
     detail::expect_at_most("lagged_mask_allgather", "the lag", lag, max_lag);
     return slots(lag) *
            (layout.mask_words() + seal_words * layout.shards() + layout.words_per_shard());
   }
-  //! Scratch bytes.
+  //! Scratch bytes of start(), wait(), wait_all() and drain().
+  //! @param layout  as for the constructor
   [[nodiscard]] static std::size_t scratch_bytes(layout const& layout) {
     auto const index = mask_index::bytes(layout, layout.shards());
     auto size = workspace_size().template add<mask_word>(layout.mask_words()).add_bytes(index);
@@ -68,7 +74,12 @@ class lagged_mask_allgather {
     return size.bytes();
   }
 
-  //! Refers to `layout` and `storage` for as long as it lives; the words must start as zeros.
+  //! Refers to `layout` and `storage` for as long as it lives. Not collective.
+  //! @param layout   has one shard per rank, and is equal on all ranks
+  //! @param rank     this rank in the communicator that start() will get
+  //! @param lag      the steps from a mask's selection to its use, from 0 to max_lag
+  //! @param storage  storage_words() or compact_storage_words() zeros, in the context's memory
+  //! Throws argument_error if the rank, the lag or the length of the storage is wrong.
   lagged_mask_allgather(layout const& layout, int rank, int lag, context_span<C, mask_word> storage)
       : layout_(&layout), rank_(rank), lag_(lag), storage_(storage) {
     constexpr auto who = "lagged_mask_allgather";
@@ -95,6 +106,7 @@ class lagged_mask_allgather {
   void assume_exact_counts() noexcept { checked_ = false; }
 
   //! The global mask of `step`, layout.mask_words() words; of no use while it is in flight.
+  //! @param step  the step that uses the mask, from 0
   [[nodiscard]] SCAPE_NOINLINE std::span<mask_word> global(std::int64_t step) const noexcept {
     auto const words = at(layout_->mask_words());
     return storage_.subspan(slot(step) * words, words);
@@ -105,14 +117,19 @@ class lagged_mask_allgather {
   }
   //! This rank's block of the mask of `step`, words_per_shard() words; not a part of global(), and
   //! to be left alone from start() to wait().
+  //! @param step  the step that uses the mask, from 0
   [[nodiscard]] SCAPE_NOINLINE std::span<mask_word> local(std::int64_t step) const noexcept {
     auto const words = at(layout_->words_per_shard());
     return storage_.subspan(at(slots(lag_)) * inbox_words() + slot(step) * words, words);
   }
 
-  //! Starts gathering local(step), which has as many bits on every rank as the plan says, into the
-  //! slot. Throws argument_error, before anything is changed, if the slot's last mask is still in
-  //! flight or the bits do not fit the plan; for the latter on CUDA, see scape::synchronize.
+  //! Starts gathering local(step) into the slot of `step`. Collective.
+  //! @param ctx   scratch: scratch_bytes(layout); on CUDA the gather follows the work on ctx.stream
+  //! @param comm  has one rank per shard; it must live until the mask is waited for
+  //! @param step  the step that uses the mask, from 0
+  //! @param plan  equal on all ranks; local(step) must have plan.counts[rank] set bits
+  //! Throws argument_error before anything is changed, if the slot's last mask is still in flight
+  //! or the bits do not fit the plan; for the latter on CUDA, see scape::synchronize.
   void start(context_type const& ctx, C& comm, std::int64_t step, send_plan const& plan) {
     auto const who = expect_free(ctx, comm, step);
     detail::expect_plan(who, *layout_, plan);
@@ -130,8 +147,8 @@ class lagged_mask_allgather {
     in_flight_[slot(step)].in_blocks = in_blocks;
     gather(who, ctx, comm, step, longest, stride);
   }
-  //! The same for masks with any number of bits, which travel uncompressed. Takes no scratch
-  //! memory.
+  //! The same for masks with any number of bits, which travel uncompressed.
+  //! @param ctx, comm, step  as with a plan, but the call takes no scratch memory
   void start(context_type const& ctx, C& comm, std::int64_t step) {
     auto const who = expect_free(ctx, comm, step);
     auto const own = local(step);
@@ -140,9 +157,11 @@ class lagged_mask_allgather {
     gather(who, ctx, comm, step, std::ssize(own), std::ssize(own));
   }
 
-  //! Completes the mask of `step` if it is in flight and returns it. Throws peer_error if one that
-  //! arrived is not what it should be. On CUDA that rank's block is cleared instead, and
-  //! scape::synchronize throws.
+  //! Completes the mask of `step` if it is in flight, and returns global(step).
+  //! @param ctx   scratch: scratch_bytes(layout); on CUDA ctx.stream waits, and the host does not
+  //! @param step  as it was passed to start()
+  //! Throws peer_error if a peer fails, or its mask does not fit the plan. In the latter case on
+  //! CUDA, that rank's block is cleared instead, and scape::synchronize throws.
   std::span<mask_word const> wait(context_type const& ctx, std::int64_t step) {
     auto& sent = in_flight_[slot(step)];
     auto const all = global(step), own = local(step);
@@ -193,9 +212,9 @@ class lagged_mask_allgather {
     return last_words_ * std::int64_t{sizeof(mask_word)} * (layout_->shards() - 1);
   }
 
-  //! Waits for the all-gathers in flight, but leaves decoding to wait(). On CUDA it orders
-  //! ctx.stream after them and does not block the host. Takes no scratch memory. Throws what the
+  //! Waits for the all-gathers in flight, but leaves decoding to wait(). Throws what the
   //! communicator throws.
+  //! @param ctx  needs no scratch memory; on CUDA ctx.stream waits, and the host does not
   void wait_for_transfers(context_type const& ctx) {
     for (auto& sent : in_flight_) {
       if (!sent.handle || sent.arrived) continue;
@@ -205,7 +224,8 @@ class lagged_mask_allgather {
       sent.arrived = true;
     }
   }
-  //! Completes everything in flight.
+  //! Calls wait() for everything in flight.
+  //! @param ctx  as for wait()
   void wait_all(context_type const& ctx) {
     for (std::int64_t s = 0; s < slots(lag_); ++s) wait(ctx, s);
   }
@@ -220,6 +240,8 @@ class lagged_mask_allgather {
   //! Completes everything in flight, or gives it up if the communicator has failed: then it returns
   //! false. Nothing writes into the masks any more. Waits until an nccl_communicator_ref that
   //! failed is aborted by its owner.
+  //! @param ctx   as for wait(), but on CUDA the call synchronizes ctx.stream
+  //! @param comm  the one that start() got
   bool drain(context_type const& ctx, C& comm) {
     bool complete = true;
     detail::caller const who{"lagged_mask_allgather", comm.rank(), comm.size()};

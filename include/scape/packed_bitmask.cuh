@@ -5,9 +5,9 @@
 //! packed_bitmask on a stream. All memory is the device's, and functions of the caller are objects
 //! with a __device__ call operator, which are copied.
 //!
-//! Functions enqueue their work and return. They check, before that, what the host can see
-//! (argument_error); the mask's bits are not looked at, so those that do not fit the other
-//! arguments are ignored.
+//! Functions enqueue their work on ctx.stream, whose device must be the current one, and return.
+//! They first check what the host can see (argument_error), but not the mask's bits: those that do
+//! not fit the other arguments are ignored. A failed CUDA call throws cuda_error.
 
 #include <cub/block/block_reduce.cuh>
 
@@ -144,11 +144,16 @@ void combine_masks(caller who, cuda_context const& ctx, mask_word const* a, mask
 namespace packed_bitmask {
 
 //! Device scratch of for_each_set, unpack_indices, gather and scatter. Others need none.
+//! @param elements  the mask's number of bits
 [[nodiscard]] inline std::size_t scratch_bytes(std::int64_t elements) {
   return detail::cuda::rank_mask_bytes(mask_words(elements), 1);
 }
 
 //! Sets bit i to predicate(i), for i < n.
+//! @param ctx        the stream
+//! @param n          the number of elements
+//! @param predicate  called once for each index
+//! @param mask       output: mask_words(n) words, or a view of n elements
 template <class Predicate>
 void pack_if(cuda_context const& ctx, std::int64_t n, Predicate const& predicate,
              device_span<mask_word> mask) {
@@ -163,6 +168,10 @@ void pack_if(cuda_context const& ctx, std::int64_t n, Predicate const& predicate
 }
 
 //! Sets bit i to predicate(values[i]).
+//! @param ctx        the stream
+//! @param values     an array of n elements
+//! @param predicate  called once for each value
+//! @param mask       output: mask_words(n) words, or a view of n elements
 template <detail::array_like Values, class Predicate>
 void pack_if(cuda_context const& ctx, Values const& values, Predicate const& predicate,
              device_span<mask_word> mask) {
@@ -173,7 +182,10 @@ void pack_if(cuda_context const& ctx, Values const& values, Predicate const& pre
           detail::cuda::predicate_of_value<value, Predicate>{v.data(), predicate}, mask);
 }
 
-//! *out = number of set bits.
+//! Counts the set bits.
+//! @param ctx   the stream
+//! @param mask  of any length
+//! @param out   output: one number in device memory
 inline void count(cuda_context const& ctx, const_bitmask_view mask, std::int64_t* out) {
   constexpr auto op = "packed_bitmask::count";
   detail::expect_current_device(op, ctx);
@@ -184,11 +196,15 @@ inline void count(cuda_context const& ctx, const_bitmask_view mask, std::int64_t
                        detail::cuda::blocks_for(op, std::ssize(mask.words), 8 * threads), threads,
                        mask.words.data(), mask.size, reinterpret_cast<unsigned long long*>(out));
 }
+//! @copydoc count(cuda_context const&, const_bitmask_view, std::int64_t*)
 inline void count(cuda_context const& ctx, device_span<mask_word const> mask, std::int64_t* out) {
   count(ctx, const_bitmask_view(mask, std::ssize(mask) * mask_word_bits), out);
 }
 
 //! Calls f(element, r) for the r-th set bit, for all r, in any order.
+//! @param ctx   the stream, and scratch_bytes(n) of scratch memory
+//! @param mask  of n bits
+//! @param f     takes two std::int64_t; r counts from 0
 template <class F>
 void for_each_set(cuda_context const& ctx, const_bitmask_view mask, F const& f) {
   constexpr auto op = "packed_bitmask::for_each_set";
@@ -196,12 +212,16 @@ void for_each_set(cuda_context const& ctx, const_bitmask_view mask, F const& f) 
   detail::cuda::expect_ranking_buffers(op, ctx, mask.words);
   detail::cuda::launch_over_mask(op, ctx, mask.words, mask.size, detail::cuda::visit_set<F>, f);
 }
+//! @copydoc for_each_set(cuda_context const&, const_bitmask_view, F const&)
 template <class F>
 void for_each_set(cuda_context const& ctx, device_span<mask_word const> mask, F const& f) {
   for_each_set(ctx, const_bitmask_view(mask, std::ssize(mask) * mask_word_bits), f);
 }
 
-//! Writes the indices of the set bits in rising order, as many as there is room for.
+//! Writes the indices of the set bits in rising order.
+//! @param ctx      the stream, and scratch_bytes(n) of scratch memory
+//! @param mask     of n bits, whose indices must all fit in an Index
+//! @param indices  output: one element per set bit; indices that find no room are dropped
 template <std::integral Index>
 void unpack_indices(cuda_context const& ctx, device_span<mask_word const> mask,
                     std::span<Index> indices) {
@@ -211,8 +231,11 @@ void unpack_indices(cuda_context const& ctx, device_span<mask_word const> mask,
   for_each_set(ctx, mask, detail::cuda::write_index<Index>{indices.data(), std::ssize(indices)});
 }
 
-//! out[r] = in[i], with i the r-th set bit, for as many as there is room for. `in` has one value
-//! per element; `in` and `out` do not overlap. Only memory near set bits is read.
+//! out[r] = in[i], with i the r-th set bit. Only memory near set bits is read.
+//! @param ctx   the stream, and scratch_bytes(n) of scratch memory
+//! @param mask  mask_words(n) words
+//! @param in    n values
+//! @param out   output: one value per set bit; values that find no room are dropped
 template <class T>
 requires std::is_trivially_copyable_v<T> && std::default_initializable<T>
 void gather(cuda_context const& ctx, device_span<mask_word const> mask,
@@ -225,8 +248,11 @@ void gather(cuda_context const& ctx, device_span<mask_word const> mask,
                                  in.data(), std::ssize(out), out.data());
 }
 
-//! out[i] = in[r], with i the r-th set bit, for as many as `in` has; other elements of `out` are
-//! not touched. `out` has one value per element; `in` and `out` do not overlap.
+//! out[i] = in[r], with i the r-th set bit; other elements of `out` are not touched.
+//! @param ctx   the stream, and scratch_bytes(n) of scratch memory
+//! @param mask  mask_words(n) words
+//! @param in    one value per set bit; if it has fewer, the last set bits are ignored
+//! @param out   output: n values
 template <class T>
 requires std::is_trivially_copyable_v<T> && std::default_initializable<T>
 void scatter(cuda_context const& ctx, device_span<mask_word const> mask,
@@ -241,7 +267,7 @@ void scatter(cuda_context const& ctx, device_span<mask_word const> mask,
 
 // More operations on views.
 
-//! Sets bit i to predicate(i), for i < n. `mask` has n elements.
+//! @copydoc pack_if(cuda_context const&, std::int64_t, Predicate const&, device_span<mask_word>)
 template <class Predicate>
 void pack_if(cuda_context const& ctx, std::int64_t n, Predicate const& predicate,
              bitmask_view mask) {
@@ -249,7 +275,7 @@ void pack_if(cuda_context const& ctx, std::int64_t n, Predicate const& predicate
   pack_if(ctx, n, predicate, mask.words);
 }
 
-//! Sets bit i to predicate(values[i]). `mask` has one element per value.
+//! @copydoc pack_if(cuda_context const&, Values const&, Predicate const&, device_span<mask_word>)
 template <detail::array_like Values, class Predicate>
 void pack_if(cuda_context const& ctx, Values const& values, Predicate const& predicate,
              bitmask_view mask) {
@@ -258,7 +284,7 @@ void pack_if(cuda_context const& ctx, Values const& values, Predicate const& pre
   pack_if(ctx, values, predicate, mask.words);
 }
 
-//! Writes the indices of the set bits in rising order, as many as there is room for.
+//! @copydoc unpack_indices(cuda_context const&, device_span<mask_word const>, std::span<Index>)
 template <std::integral Index>
 void unpack_indices(cuda_context const& ctx, const_bitmask_view mask, std::span<Index> indices) {
   detail::expect_index_type<Index>(mask);
@@ -267,7 +293,7 @@ void unpack_indices(cuda_context const& ctx, const_bitmask_view mask, std::span<
   for_each_set(ctx, mask, detail::cuda::write_index<Index>{indices.data(), std::ssize(indices)});
 }
 
-//! As on words; `in` has mask.size elements.
+//! @param ctx, mask, in, out  as for gather() on words; `in` has mask.size values
 template <class T>
 requires std::is_trivially_copyable_v<T> && std::default_initializable<T>
 void gather(cuda_context const& ctx, const_bitmask_view mask,
@@ -277,7 +303,7 @@ void gather(cuda_context const& ctx, const_bitmask_view mask,
   gather(ctx, mask.words, in, out);
 }
 
-//! As on words; `out` has mask.size elements.
+//! @param ctx, mask, in, out  as for scatter() on words; `out` has mask.size values
 template <class T>
 requires std::is_trivially_copyable_v<T> && std::default_initializable<T>
 void scatter(cuda_context const& ctx, const_bitmask_view mask,
@@ -289,15 +315,18 @@ void scatter(cuda_context const& ctx, const_bitmask_view mask,
 
 // The same three for an output that is not a std::span, such as a thrust::device_vector.
 
+//! @param ctx, mask, indices  as for a std::span of indices; `mask` is words or a view
 template <detail::other_array Indices, class Mask>
 void unpack_indices(cuda_context const& ctx, Mask const& mask, Indices&& indices) {
   unpack_indices(ctx, mask, detail::mutable_span(indices));
 }
+//! @param ctx, mask, in, out  as for a std::span `out`; `mask` is words or a view
 template <detail::other_array Out, class Mask>
 void gather(cuda_context const& ctx, Mask const& mask, device_span<detail::value_of<Out> const> in,
             Out&& out) {
   gather(ctx, mask, in, detail::mutable_span(out));
 }
+//! @param ctx, mask, in, out  as for a std::span `out`; `mask` is words or a view
 template <detail::other_array Out, class Mask>
 void scatter(cuda_context const& ctx, Mask const& mask, device_span<detail::value_of<Out> const> in,
              Out&& out) {

@@ -4,7 +4,8 @@
 //! @file
 //! Masks of one bit per element, as the selection makes them: bit i of word w is element 64 w + i,
 //! and bits past the last element are 0. A mask is a span of words, or a bitmask_view, which also
-//! knows its number of elements. An output that overlaps an input is refused.
+//! knows its number of elements and ignores the bits past them. An output that overlaps an input is
+//! refused.
 //!
 //! Every function takes a context first, checks its arguments before it writes anything
 //! (argument_error), needs no scratch memory and returns when done. With a pool in the context,
@@ -77,6 +78,10 @@ SCAPE_ALWAYS_INLINE mask_word pack_flags(std::uint8_t const* flags) noexcept {
 namespace packed_bitmask {
 
 //! Sets bit i to predicate(i), for i < n.
+//! @param ctx        the threads to run on
+//! @param n          the number of elements
+//! @param predicate  called once for each index
+//! @param mask       output: mask_words(n) words, or a view of n elements
 template <std::predicate<std::int64_t> Predicate>
 void pack_if(host_context const& ctx, std::int64_t n, Predicate const& predicate,
              std::span<mask_word> mask) {
@@ -97,6 +102,10 @@ void pack_if(host_context const& ctx, std::int64_t n, Predicate const& predicate
 }
 
 //! Sets bit i to predicate(values[i]).
+//! @param ctx        the threads to run on
+//! @param values     a contiguous range of n elements
+//! @param predicate  called once for each value
+//! @param mask       output: mask_words(n) words, or a view of n elements
 template <std::ranges::contiguous_range Values,
           std::predicate<std::ranges::range_value_t<Values> const&> Predicate>
 void pack_if(host_context const& ctx, Values const& values, Predicate const& predicate,
@@ -108,7 +117,9 @@ void pack_if(host_context const& ctx, Values const& values, Predicate const& pre
       mask);
 }
 
-//! Number of set bits.
+//! Returns the number of set bits.
+//! @param ctx   the threads to run on
+//! @param mask  of any length
 [[nodiscard]] inline std::int64_t count(host_context const& ctx, std::span<mask_word const> mask) {
   std::atomic<std::int64_t> sum = 0;
   ctx.parallel(std::ssize(mask) * mask_word_bits, [&](int part, int parts) {
@@ -120,6 +131,9 @@ void pack_if(host_context const& ctx, Values const& values, Predicate const& pre
 }
 
 //! Calls f(element, r) for the r-th set bit, for all r; in order on each thread.
+//! @param ctx   the threads to run on
+//! @param mask  of any length
+//! @param f     takes two std::int64_t; r counts from 0
 template <std::invocable<std::int64_t, std::int64_t> F>
 void for_each_set(host_context const& ctx, std::span<mask_word const> mask, F const& f) {
   detail::windows(ctx, mask.data(), std::ssize(mask) * mask_word_bits, false)
@@ -130,7 +144,10 @@ void for_each_set(host_context const& ctx, std::span<mask_word const> mask, F co
       });
 }
 
-//! Writes the indices of the set bits in rising order; there must be as many as `indices` has.
+//! Writes the indices of the set bits in rising order.
+//! @param ctx      the threads to run on
+//! @param mask     all its indices must fit in an Index
+//! @param indices  output: exactly count(ctx, mask) elements
 template <std::integral Index>
 void unpack_indices(host_context const& ctx, std::span<mask_word const> mask,
                     std::span<Index> indices) {
@@ -162,8 +179,11 @@ inline windows windows_of(caller who, host_context const& ctx, std::span<mask_wo
 
 namespace packed_bitmask {
 
-//! out[r] = in[i], with i the r-th set bit. `in` has one value per element, `out` one per set bit;
-//! they do not overlap. Only memory near set bits is read.
+//! out[r] = in[i], with i the r-th set bit. Only memory near set bits is read.
+//! @param ctx   the threads to run on
+//! @param mask  mask_words(n) words, or a view of n elements
+//! @param in    n values
+//! @param out   output: exactly count(ctx, mask) values
 template <class T>
 requires std::is_trivially_copyable_v<T>
 void gather(host_context const& ctx, std::span<mask_word const> mask,
@@ -180,8 +200,11 @@ void gather(host_context const& ctx, std::span<mask_word const> mask,
           in.data());
 }
 
-//! out[i] = in[r], with i the r-th set bit; other elements of `out` are not touched. `in` has one
-//! value per set bit, `out` one per element; they do not overlap.
+//! out[i] = in[r], with i the r-th set bit; other elements of `out` are not touched.
+//! @param ctx   the threads to run on
+//! @param mask  mask_words(n) words, or a view of n elements
+//! @param in    exactly count(ctx, mask) values
+//! @param out   output: n values
 template <class T>
 requires std::is_trivially_copyable_v<T>
 void scatter(host_context const& ctx, std::span<mask_word const> mask,
@@ -194,7 +217,7 @@ void scatter(host_context const& ctx, std::span<mask_word const> mask,
 
 // Operations on views.
 
-//! Sets bit i to predicate(i), for i < n. `mask` has n elements.
+//! @copydoc pack_if(host_context const&, std::int64_t, Predicate const&, std::span<mask_word>)
 template <std::predicate<std::int64_t> Predicate>
 void pack_if(host_context const& ctx, std::int64_t n, Predicate const& predicate,
              bitmask_view mask) {
@@ -202,7 +225,7 @@ void pack_if(host_context const& ctx, std::int64_t n, Predicate const& predicate
   pack_if(ctx, n, predicate, mask.words);
 }
 
-//! Sets bit i to predicate(values[i]). One read of the values.
+//! @copydoc pack_if(host_context const&, Values const&, Predicate const&, std::span<mask_word>)
 template <std::ranges::contiguous_range Values,
           std::predicate<std::ranges::range_value_t<Values> const&> Predicate>
 void pack_if(host_context const& ctx, Values const& values, Predicate const& predicate,
@@ -212,12 +235,12 @@ void pack_if(host_context const& ctx, Values const& values, Predicate const& pre
   pack_if(ctx, v, predicate, mask.words);
 }
 
-//! Number of set bits.
+//! @copydoc count(host_context const&, std::span<mask_word const>)
 [[nodiscard]] inline std::int64_t count(host_context const& ctx, const_bitmask_view mask) {
   return count(ctx, detail::whole_words(mask)) + std::popcount(detail::partial_word(mask));
 }
 
-//! Calls f(element, r) for the r-th set bit, for all r; in order on each thread.
+//! @copydoc for_each_set(host_context const&, std::span<mask_word const>, F const&)
 template <std::invocable<std::int64_t, std::int64_t> F>
 void for_each_set(host_context const& ctx, const_bitmask_view mask, F const& f) {
   for_each_set(ctx, mask.words, [&](std::int64_t element, std::int64_t r) {
@@ -225,7 +248,7 @@ void for_each_set(host_context const& ctx, const_bitmask_view mask, F const& f) 
   });
 }
 
-//! Writes the indices of the set bits in rising order; there must be as many as `indices` has.
+//! @copydoc unpack_indices(host_context const&, std::span<mask_word const>, std::span<Index>)
 template <std::integral Index>
 void unpack_indices(host_context const& ctx, const_bitmask_view mask, std::span<Index> indices) {
   constexpr auto op = "packed_bitmask::unpack_indices";
@@ -237,8 +260,7 @@ void unpack_indices(host_context const& ctx, const_bitmask_view mask, std::span<
   });
 }
 
-//! out[r] = in[i], with i the r-th set bit. `in` has one value per element, `out` one per set bit;
-//! they do not overlap. Only memory near set bits is read.
+//! @param ctx, mask, in, out  as for gather() on words; `in` has mask.size values
 template <class T>
 requires std::is_trivially_copyable_v<T>
 void gather(host_context const& ctx, const_bitmask_view mask,
@@ -253,8 +275,7 @@ void gather(host_context const& ctx, const_bitmask_view mask,
   });
 }
 
-//! out[i] = in[r], with i the r-th set bit; other elements of `out` are not touched. `in` has one
-//! value per set bit, `out` one per element; they do not overlap.
+//! @param ctx, mask, in, out  as for scatter() on words; `out` has mask.size values
 template <class T>
 requires std::is_trivially_copyable_v<T>
 void scatter(host_context const& ctx, const_bitmask_view mask,

@@ -101,6 +101,7 @@ class topk_launcher {
 
 //! Scratch bytes in device memory for any shard of the layout: a quarter to half a byte per
 //! element of the longest shard and about 300 kB.
+//! @param layout  the one that partitioned_topk_mask will get
 template <>
 inline std::size_t partitioned_topk_mask_bytes<cuda_context>(layout const& layout) {
   using namespace detail::cuda;
@@ -120,10 +121,13 @@ inline std::size_t partitioned_topk_mask_bytes<cuda_context>(layout const& layou
 //! ranges takes five more kernels per 128. One kernel writes the bits that do not depend on the
 //! statistic.
 //!
+//! @param ctx        the stream; scratch: partitioned_topk_mask_bytes<cuda_context>(layout)
+//! @param layout, plan, shard  as for a host_context; layout and plan stay in host memory
 //! @param statistic  trivially copyable, a __device__ float operator()(std::int64_t) const; once
 //!                   per element and pass
-//! @param mask, options.exclude, options.hints  in device memory
-//! @param ctx  scratch: partitioned_topk_mask_bytes<cuda_context>(layout)
+//! @param mask       output: layout.words_per_shard() words of device memory
+//! @param options    as for a host_context, with `exclude` and `hints` in device memory
+//! Throws argument_error before anything is enqueued, and cuda_error if a CUDA call fails.
 template <class F>
 void partitioned_topk_mask(cuda_context const& ctx, layout const& layout, send_plan const& plan,
                            int shard, F const& statistic, device_span<mask_word> mask,

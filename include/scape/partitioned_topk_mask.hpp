@@ -200,6 +200,7 @@ SCAPE_NOINLINE inline void select_on_host(
 //! Scratch bytes for any shard of the layout and any number of threads: a quarter of a byte per
 //! element of the longest shard and about 130 kB, or less if that has fewer than 2^13 elements. The
 //! .cuh has the one for a cuda_context. Block top-k adds about 4 bytes per block.
+//! @param layout  the one that partitioned_topk_mask will get
 template <execution_context Context = host_context>
 SCAPE_NOINLINE std::size_t partitioned_topk_mask_bytes(layout const& layout) {
   static_assert(std::same_as<Context, host_context>, "include <scape/partitioned_topk_mask.cuh>");
@@ -213,12 +214,16 @@ SCAPE_NOINLINE std::size_t partitioned_topk_mask_bytes(layout const& layout) {
 //! result is the same for every number of threads, instruction set and hint. With
 //! layout_options::block_length, blocks compete by the mean magnitude of their elements.
 //!
+//! @param ctx        scratch: partitioned_topk_mask_bytes(layout); the call blocks until done
+//! @param layout     defines the shard's elements and its selection groups
+//! @param plan       from layout.plan(): how many elements to select in each group
+//! @param shard      in [0, layout.shards()); usually this rank
 //! @param statistic  float of a shard-relative index, the same each time it is asked and on every
 //!                   thread: once or twice per element as a rule. Must not throw. Never asked for
 //!                   elements of other than sparse spans. If it has a host member
 //!                   for_group(k, length), each selection group is ranked by that call's result
-//! @param mask       layout.words_per_shard() words
-//! @param ctx        scratch: partitioned_topk_mask_bytes(layout); blocks until done
+//! @param mask       output: layout.words_per_shard() words
+//! @param options    elements to avoid, hints from the last call, and where a NaN ranks
 //! Throws argument_error before anything is changed, also if mask, exclude, hints or scratch
 //! overlap.
 template <class F>

@@ -15,6 +15,7 @@
 namespace scape {
 
 //! The same as single_buffer_moment_rebuild_bytes<cuda_context>(layout).
+//! @param layout  the schedule's
 [[nodiscard]] inline std::size_t single_buffer_moment_rebuild_bytes(layout const& layout) {
   return single_buffer_moment_rebuild_bytes<cuda_context>(layout);
 }

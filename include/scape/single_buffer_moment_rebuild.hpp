@@ -19,6 +19,7 @@
 namespace scape {
 
 //! Scratch bytes: none on the host.
+//! @param layout  the schedule's
 template <execution_context Context>
 [[nodiscard]] std::size_t single_buffer_moment_rebuild_bytes(layout const& layout) {
   return detail::mask_index<Context>::bytes(layout, 1);
@@ -26,16 +27,18 @@ template <execution_context Context>
 
 //! One optimizer step on the schedule's shard. Under the mask, the rule updates the moments from
 //! `sums` and yields new weights; the other coordinates grow one step staler. Not collective.
-//! Blocks on the host, and enqueues on CUDA. Throws argument_error before anything is changed.
+//! Blocks on the host, and enqueues on ctx.stream on CUDA.
 //!
+//! @param ctx       scratch: single_buffer_moment_rebuild_bytes<Context>(layout)
+//! @param schedule  gives the layout, the shard and the hyperparameters; its step count grows by 1
 //! @param mask      the shard's layout.words_per_shard() words, without frozen elements
 //! @param sums      one per set bit: sparse_reduce_scatter's, with schedule.gradient_coefficient()
-//! @param gradient  the shard's part of this rank's own gradient; {} for adamw and adams. For a
-//! rule
-//!                  without bounded staleness, it tells in which steps a stale coordinate had none.
+//! @param state     the shard's moments and staleness, which the call updates
+//! @param gradient  the shard's part of this rank's own gradient; {} for adamw and adams. A rule
+//!                  without bounded staleness learns from it in which steps a coordinate had none.
 //! @param weights   the shard's part; the rule starts from weights + state.weight_residual
-//! @param updated   one new weight per sum, for sparse_all_gather with gather_mode::delta
-//! @param ctx       scratch: single_buffer_moment_rebuild_bytes<Context>(layout)
+//! @param updated   output: one new weight per sum, for sparse_all_gather with gather_mode::delta
+//! Throws argument_error before anything changes; for the mask's bits on CUDA, see synchronize().
 template <update_rule Rule, execution_context Context, class Weights,
           class Gradient = std::span<float const>>
 void single_buffer_moment_rebuild(Context const& ctx, rebuild_schedule<Context>& schedule,
@@ -48,8 +51,10 @@ void single_buffer_moment_rebuild(Context const& ctx, rebuild_schedule<Context>&
                                         detail::read_reals<Context>(weights), updated);
 }
 
-//! The same in place: writes the new weights to `weights`, and their rounding error to
-//! state.weight_residual.
+//! The same in place.
+//! @param ctx, schedule, mask, sums, state, gradient  as for the overload with `updated`
+//! @param weights  the shard's part, which receives the new weights; their rounding error goes to
+//!                 state.weight_residual
 template <update_rule Rule, execution_context Context, class Weights,
           class Gradient = std::span<float const>>
 void single_buffer_moment_rebuild(Context const& ctx, rebuild_schedule<Context>& schedule,

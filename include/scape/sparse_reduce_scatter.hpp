@@ -30,6 +30,7 @@ namespace scape {
 
 //! Scratch bytes on every rank, for this plan and any with smaller counts: about twice the encoded
 //! values.
+//! @param layout, plan, format  as for sparse_reduce_scatter
 template <execution_context Context = host_context>
 [[nodiscard]] std::size_t sparse_reduce_scatter_bytes(layout const& layout, send_plan const& plan,
                                                       wire format) {
@@ -43,8 +44,10 @@ template <communicator C>
 using reduce_scatter_handle =
     collective_handle<C, detail::reduction<detail::collective::reduce_scatter>>;
 
-//! The asynchronous forms of the two functions below: they pack and start the all-to-all. `dense`
-//! or `gradient` may then be overwritten (on CUDA, in stream order). See collective_handle.
+//! The asynchronous form of sparse_reduce_scatter: it packs and starts the all-to-all. `dense` may
+//! then be overwritten (on CUDA, in stream order).
+//! @param ctx, comm, layout, plan, mask, dense, sums, format  as for sparse_reduce_scatter
+//! @return a collective_handle, whose wait() writes `sums`; see there for what must stay alive
 template <communicator C, class Dense>
 [[nodiscard]] reduce_scatter_handle<C> sparse_reduce_scatter_start(
     typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
@@ -54,6 +57,9 @@ template <communicator C, class Dense>
   return detail::reduction<detail::collective::reduce_scatter>::start(
       call, detail::read_reals<C>(dense), sums, format);
 }
+//! The same with error feedback. `gradient` may be overwritten after the call, but not `residual`.
+//! @param ctx, comm, layout, plan, mask, gradient, residual, coefficient, sums, format  as for
+//!        sparse_reduce_scatter with error feedback
 template <communicator C, class Gradient>
 [[nodiscard]] reduce_scatter_handle<C> sparse_reduce_scatter_start(
     typename C::context_type const& ctx, C& comm, std::reference_wrapper<layout const> layout,
@@ -66,10 +72,18 @@ template <communicator C, class Gradient>
 }
 
 //! Quantizes the selected elements of `dense` to `format` and sums them with one all-to-all-v.
+//! Collective. On the host it blocks, and on CUDA it enqueues on ctx.stream.
 //!
-//! @param dense  layout.size() elements
-//! @param sums   plan.counts[comm.rank()] elements, packed
-//! @param ctx    scratch: sparse_reduce_scatter_bytes<Context>(layout, plan, format)
+//! @param ctx     scratch: sparse_reduce_scatter_bytes<Context>(layout, plan, format)
+//! @param comm    the ranks to sum over; rank p owns shard p
+//! @param layout  has comm.size() shards
+//! @param plan    plan.counts[p] is the mask's number of set bits in shard p
+//! @param mask    the global mask: layout.mask_words() words, without frozen elements
+//! @param dense   this rank's values: a real_range of layout.size() elements
+//! @param sums    output: plan.counts[comm.rank()] elements, packed
+//! @param format  the wire format, to which the values are quantized
+//! Throws argument_error before anything changes; for the mask's bits on CUDA, see synchronize().
+//! Throws peer_error if a peer fails or passes another mask. `sums` is then not written.
 template <communicator C, class Dense>
 void sparse_reduce_scatter(typename C::context_type const& ctx, C& comm, layout const& layout,
                            send_plan const& plan, context_span<C, mask_word const> mask,
@@ -83,7 +97,11 @@ void sparse_reduce_scatter(typename C::context_type const& ctx, C& comm, layout 
 //!     in the mask:      sent = quantize(u); residual = u - sent, exactly
 //!     not in the mask:  residual = u
 //!
-//! @param gradient, residual  layout.size() elements; frozen ones are left alone
+//! @param ctx, comm, layout, plan, mask, sums, format  as without error feedback
+//! @param gradient     this rank's: a real_range of layout.size() elements; frozen ones are ignored
+//! @param residual     layout.size() elements, which start as zeros and are kept between steps;
+//!                     frozen ones are left alone. After a peer_error it holds all of u.
+//! @param coefficient  a finite factor, such as 1 / comm.size() for the mean
 template <communicator C, class Gradient>
 void sparse_reduce_scatter(typename C::context_type const& ctx, C& comm, layout const& layout,
                            send_plan const& plan, context_span<C, mask_word const> mask,

@@ -128,8 +128,10 @@ class optimizer {
   //! Reads `arguments`, and ends the step for the trainer: its weights and gradients are free. If
   //! it returns false, the weights and add_gradients() have to wait for update_delayed().
   virtual bool hand_over(address stream) = 0;
-  //! Packs and sends the values. From its end to that of update_delayed(), another thread may write
-  //! `divisor` and call add_gradients(), complete_from(), set_max_norm(), delays() and report().
+  //! Packs the delayed step's gradient and sends it to the shards' owners. Once this returns, the
+  //! trainer's thread may begin the next step while reduce_delayed() and update_delayed() run. It
+  //! may then write `divisor`, and call add_gradients(), complete_from(), set_max_norm(), delays()
+  //! and report().
   virtual void send_delayed(address stream) = 0;
   //! Afterwards further groups of ranks may add up both sums.
   virtual void reduce_delayed(address stream) = 0;

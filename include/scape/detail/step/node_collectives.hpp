@@ -252,7 +252,8 @@ class node_collectives {
   static constexpr std::int64_t norm_stride =
       1 + std::max(seal_bytes<C>, seal_bytes<Between>) / std::int64_t{sizeof(part_norm)};
 
-  //! The most runs per rank that one operation of all_gather() moves.
+  //! all_gather() of separate tensors sends up to this many contiguous ranges per rank in one
+  //! collective. Without a scattered exchange, each range needs a collective of its own.
   static constexpr int runs_at_once = has_scattered_exchange<C> ? 32 : 1;
 
   static std::int64_t seal_count(std::int64_t ranks, int each) noexcept {

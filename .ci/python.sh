@@ -5,20 +5,20 @@
 env=$PWD/build/pytorch_env
 suites=(pytorch migrations frameworks megatron_core torchft torchtitan)
 
-has_python_3_12() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 12))'; }
+is_supported_python() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 12, 3))'; }
 pip_install() { "$env/bin/pip" install --quiet --no-compile "$@"; }
 
 python_tools() {
   sh cmake/bootstrap.sh install python3-venv python3-dev iproute2 \
     nftables procps wireguard-go wireguard-tools
   local python=python3
-  # Megatron-Core needs 3.12, which Debian 12 lacks.
-  if ! has_python_3_12 python3 && command -v micromamba >/dev/null; then
+  if ! is_supported_python python3; then # as on Debian 12
+    command -v micromamba >/dev/null || refuse 'needs Python 3.12.3 or later as python3, or micromamba'
     python=$PWD/build/python/bin/python
     [ -x "$python" ] || micromamba create --quiet --yes --prefix "$PWD/build/python" \
       --override-channels --channel conda-forge python=3.12
   fi
-  [ -x "$env/bin/pip" ] || "$python" -m venv "$env"
+  is_supported_python "$env/bin/python" 2>/dev/null || "$python" -m venv --clear "$env"
   pip_install numpy safetensors pytest build
 }
 
@@ -36,15 +36,10 @@ needs_torch() {
 # needs_suite <folder in tests>: installs what it imports, or marks the stage as skipped and fails.
 needs_suite() {
   needs_torch || return
-  if [ "$1" = megatron_core ] && ! has_python_3_12 "$env/bin/python"; then
-    skip 'needs Python 3.12 as python3, or micromamba, when build/pytorch_env is made'
-    return 1
-  fi
   # Each list of requirements builds on those before it.
   local suite options=()
   [ -f "tests/$1/requirements.txt" ] || return 0
   for suite in "${suites[@]:2}"; do
-    [ "$suite" != megatron_core ] || has_python_3_12 "$env/bin/python" || continue
     [ "$suite" != torchtitan ] || options=(--no-deps)
     pip_install "${options[@]}" -r "tests/$suite/requirements.txt" || exit
     [ "$suite" != "$1" ] || break

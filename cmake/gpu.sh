@@ -5,6 +5,7 @@
 : "${source:?}" "${jobs:?}" "${build_tools:?}" "${example_libraries:?}"
 gpu_build=$source/build/gpu
 gpu_tools=$source/build/gpu-tools
+wheel_tools='scikit-build-core>=1.2 nanobind>=3.1' # as in examples/pytorch/pyproject.toml
 # "pytorch" stands for the PyTorch package and "programs" for all of C++; other targets are CMake's.
 # shellcheck disable=SC2086 # a list of targets
 targets=$(printf '%s\n' ${SCAPE_GPU_TARGETS:-programs pytorch})
@@ -203,7 +204,8 @@ install_python() {
   environment=$gpu_tools/python
   python=$environment/bin/python
   install_packages python3-venv python3-dev
-  origin=$(python3 -c 'import sys; print(sys.executable, sys.version)') || fail 'no python3'
+  origin=$(python3 -c 'import sys; print(sys.executable, sys.version)
+sys.exit(sys.version_info < (3, 12, 3))') || fail 'install Python 3.12.3 or later, as python3'
   if [ "$(cat "$environment/origin" 2>/dev/null)" != "$origin" ]; then
     python3 -m venv --clear "$environment" || fail "python3 cannot create $environment"
     echo "$origin" >"$environment/origin"
@@ -241,7 +243,8 @@ prepare_pytorch() {
     runtime=Shared
     unset LD_BIND_NOW # torch names functions that the emulator lacks
   fi
-  install_python 'scikit-build-core>=0.11' 'nanobind>=2.0' "$@"
+  # shellcheck disable=SC2086 # a list of requirements
+  install_python $wheel_tools "$@"
   count_torch_gpus
   say "building the PyTorch package for $architectures, the first time for minutes"
   # Without isolation and with a folder for each toolkit, the next command reuses this build.
@@ -275,10 +278,6 @@ pytorch_test() {
   failed='' marks=gpu
   if $emulated && [ -z "${GPULESS_NCCL:-}" ]; then marks='gpu and not nvidia'; fi
   for suite in pytorch frameworks megatron_core torchft torchtitan; do
-    if [ $suite = megatron_core ] && ! "$python" -c 'import sys; exit(sys.version_info < (3, 12))'; then
-      say "tests/$suite is skipped: Megatron-Core needs Python 3.12 as python3"
-      continue
-    fi
     say "running tests/$suite"
     status=0
     # shellcheck disable=SC2086 # a list of options

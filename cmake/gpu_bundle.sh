@@ -77,7 +77,8 @@ bundle_pytorch() {
   if [ ! -f "$bundle_build/env/complete" ]; then
     install_packages python3-dev python3-venv
     "${SCAPE_PYTHON:-python3}" -m venv --clear "$bundle_build/env" || fail 'python3 has no venv'
-    bundle_pip install 'scikit-build-core>=0.11' 'nanobind>=2.0'
+    # shellcheck disable=SC2086 # a list of requirements
+    bundle_pip install ${wheel_tools:?}
     bundle_pip install --no-compile --upgrade --target "$bundle_build/dependencies" \
       cloudpickle fsspec pytest safetensors
     : >"$bundle_build/env/complete"

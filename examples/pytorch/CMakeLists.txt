@@ -16,12 +16,10 @@ if(SCAPE_NATIVE)
   add_compile_options($<$<COMPILE_LANGUAGE:CXX>:-march=native>)
 endif()
 
-find_package(Python 3.9 REQUIRED COMPONENTS Interpreter Development.Module
-             OPTIONAL_COMPONENTS Development.SABIModule)
-find_package(nanobind CONFIG REQUIRED)
+find_package(Python 3.12 REQUIRED COMPONENTS Interpreter Development.Module Development.SABIModule)
+find_package(nanobind 3.1 CONFIG REQUIRED)
 
-Python_add_library(_cpu_check MODULE cpp/cpu_check.cpp)
-target_compile_definitions(_cpu_check PRIVATE Py_LIMITED_API=0x03090000)
+Python_add_library(_cpu_check MODULE USE_SABI 3.12 cpp/cpu_check.cpp)
 
 option(CMAKE_UNITY_BUILD "Compile the templates that the sources share only once" ON)
 nanobind_add_module(_core STABLE_ABI NB_STATIC cpp/module.cpp cpp/reshard.cpp)

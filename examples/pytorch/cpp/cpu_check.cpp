@@ -31,10 +31,8 @@ SCAPE_FOR_ANY_CPU char const* missing_extension() {
   SCAPE_CHECK_EXTENSION(__AVX512VNNI__, "avx512vnni");
   SCAPE_CHECK_EXTENSION(__AVX512VBMI2__, "avx512vbmi2");
   SCAPE_CHECK_EXTENSION(__AVX512BF16__, "avx512bf16");
-#if __GNUC__ >= 12 || __clang_major__ >= 19  // earlier compilers reject these names
   SCAPE_CHECK_EXTENSION(__AVXVNNI__, "avxvnni");
   SCAPE_CHECK_EXTENSION(__AVX512FP16__, "avx512fp16");
-#endif
   return nullptr;
 }
 

@@ -16,6 +16,7 @@ from accelerate import (
     DDPCommunicationHookType,
     DistributedDataParallelKwargs,
 )
+from forking import on_ranks
 from scape.integrations._shared import saving
 from scape.integrations.accelerate import Accelerator
 from torch.optim import AdamW, lr_scheduler
@@ -40,7 +41,8 @@ def raises(message):
     return pytest.raises((RuntimeError, TypeError, ValueError), match=f"^scape: {message}")
 
 
-def run_length(folder):
+@on_ranks(2)
+def test_run_length():
     def densities(options, schedule=None, **arguments):
         options = {"damping": 0, **options}
         accelerator, (model, optimizer) = Accelerator(scape=options, **arguments), linear()
@@ -76,11 +78,8 @@ def run_length(folder):
             densities({}, schedule, **arguments)
 
 
-def test_run_length(launch):
-    launch(run_length)
-
-
-def clipping(folder):
+@on_ranks(2)
+def test_clipping():
     accelerator, model, optimizer = prepared(density=1, wire="float32")
     backward(accelerator, model)
     mean = torch.cat([p.grad.flatten() for p in model.parameters()]) / 2
@@ -105,10 +104,6 @@ def clipping(folder):
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1)
     with raises("clip_grad_norm_ has clipped this rank's own"):
         optimizer.step()
-
-
-def test_clipping(launch):
-    launch(clipping)
 
 
 def separate_calls_and_two_models(folder):
@@ -152,7 +147,31 @@ def test_broadcast_buffers_of_ddp_is_followed(launch, broadcast):
     assert (first == second) == broadcast
 
 
-def refusals(folder):
+def uneven_inputs(folder, options):
+    accelerator, (model, optimizer) = Accelerator(scape={"total_steps": 6, **options}), linear()
+    loader = torch.utils.data.DataLoader(torch.randn(5, 64, generator=torch.Generator()))
+    schedule = lr_scheduler.LinearLR(optimizer, 1, 0.1, 12)
+    model, optimizer, loader, schedule = accelerator.prepare(model, optimizer, loader, schedule)
+    own = 0
+    for _ in range(2):
+        with accelerator.join_uneven_inputs([model], even_batches=False):
+            for x in loader:
+                accelerator.backward(model(x).square().sum())
+                accelerator.clip_grad_norm_(model.parameters(), 1.0)
+                optimizer.step(), schedule.step(), optimizer.zero_grad()
+                own += 1
+    assert own == 6 - 2 * dist.get_rank() and len(loader) == 3
+    assert optimizer.optimizer.report()["step"] == 5 and schedule.scheduler.last_epoch == 12
+    return model.weight.detach()
+
+
+@pytest.mark.parametrize("options", [{"damping": 8, "delay": 1}, {"density": 1}], ids=str)
+def test_join_uneven_inputs(launch, options):
+    assert torch.equal(*launch(uneven_inputs, options))
+
+
+@on_ranks(2)
+def test_refusals():
     with raises(".*fsdp_plugin"):
         Accelerator(fsdp_plugin=object())
     with raises("comm_hook"):
@@ -179,41 +198,11 @@ def refusals(folder):
         backward(accelerator, model)
 
 
-def uneven_inputs(folder, options):
-    accelerator, (model, optimizer) = Accelerator(scape={"total_steps": 6, **options}), linear()
-    loader = torch.utils.data.DataLoader(torch.randn(5, 64, generator=torch.Generator()))
-    schedule = lr_scheduler.LinearLR(optimizer, 1, 0.1, 12)
-    model, optimizer, loader, schedule = accelerator.prepare(model, optimizer, loader, schedule)
-    own = 0
-    for _ in range(2):
-        with accelerator.join_uneven_inputs([model], even_batches=False):
-            for x in loader:
-                accelerator.backward(model(x).square().sum())
-                accelerator.clip_grad_norm_(model.parameters(), 1.0)
-                optimizer.step(), schedule.step(), optimizer.zero_grad()
-                own += 1
-    assert own == 6 - 2 * dist.get_rank() and len(loader) == 3
-    assert optimizer.optimizer.report()["step"] == 5 and schedule.scheduler.last_epoch == 12
-    return model.weight.detach()
-
-
-@pytest.mark.parametrize("options", [{"damping": 8, "delay": 1}, {"density": 1}], ids=str)
-def test_join_uneven_inputs(launch, options):
-    assert torch.equal(*launch(uneven_inputs, options))
-
-
-def test_refusals(launch):
-    launch(refusals)
-
-
-def save_on_main_process_alone(folder):
+@on_ranks(2)
+def test_save_on_main_process_alone(tmp_path):
     accelerator = prepared()[0]
     if accelerator.is_main_process:
         saving.PATIENCE_SECONDS = 0.05
         dist.distributed_c10d._get_default_store().set_timeout(timedelta(seconds=0.5))
         with pytest.warns(UserWarning, match="save on every rank"), raises("other ranks have not"):
-            accelerator.save_state(folder)
-
-
-def test_save_on_main_process_alone(launch):
-    launch(save_on_main_process_alone)
+            accelerator.save_state(tmp_path)

@@ -4,6 +4,7 @@
 import pytest
 import torch
 import workload as w
+from forking import on_ranks
 from reference import no_warning
 from scape.integrations.accelerate import Accelerator
 from small_runs import STEPS, Module, Regression, fit, own_row, with_trainer
@@ -28,13 +29,10 @@ def lightning(folder):
     fit(folder, OPTIONS, torch.compile(Module(), backend="aot_eager"))
 
 
-def in_pieces(folder, script):
-    with no_warning():
-        script(folder)
-    assert counters["aot_autograd"]["total"] == 2  # one graph for each layer
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("script", [trainer, accelerate, lightning])
-def test_the_graph_is_cut(launch, script):
-    launch(in_pieces, script)
+@on_ranks(2)
+def test_the_graph_is_cut(tmp_path, script):
+    with no_warning():
+        script(tmp_path)
+    assert counters["aot_autograd"]["total"] == 2  # one graph for each layer

@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 import torch
 import workload as w
+from forking import on_ranks
 from recipes import announcements, as_release_0_7, recommending, settings
 from scape import SparseAdamW
 from small_runs import RUNS
@@ -31,7 +32,9 @@ def settings_under(framework, folder, options):
     return [shown[name] for name in ("damping", "ramp_steps", "delay", "overlap_backward")]
 
 
-def defaults(folder, framework):
+@pytest.mark.parametrize("framework", RUNS)
+@on_ranks(2)
+def test_the_recipe_is_the_default_unless_options_choose_a_rule(tmp_path, framework):
     delay = int(framework != "Accelerate")
     for i, (options, expected) in enumerate(
         [
@@ -48,57 +51,47 @@ def defaults(folder, framework):
         ]
     ):
         with announcements() as said:
-            assert settings_under(framework, folder / str(i), options) == expected, options
+            assert settings_under(framework, tmp_path / str(i), options) == expected, options
         assert not said
     undamped = {"recipe": "recommended", "damping": 0}
-    assert settings_under(framework, folder / "undamped", undamped) == [0, 3, 0, False]
+    assert settings_under(framework, tmp_path / "undamped", undamped) == [0, 3, 0, False]
 
 
 @pytest.mark.parametrize("framework", RUNS)
-def test_the_recipe_is_the_default_unless_options_choose_a_rule(launch, framework):
-    launch(defaults, framework)
-
-
-def resumes(folder, framework):
+@on_ranks(2)
+def test_a_run_keeps_the_recipe_that_it_was_saved_with(tmp_path, framework):
     script, file = RUNS[framework]
     for steps in 1, 3:  # The save is after the warm-up, and then inside it.
         with recommending(ramp_steps=steps, damping=4):
-            whole = script(folder / str(steps), {})
-        assert torch.equal(script(folder / f"again {steps}", {}, folder / str(steps) / file), whole)
+            whole = script(tmp_path / str(steps), {})
+        assert torch.equal(
+            script(tmp_path / f"again {steps}", {}, tmp_path / str(steps) / file), whole
+        )
 
 
 @pytest.mark.parametrize("framework", RUNS)
-def test_a_run_keeps_the_recipe_that_it_was_saved_with(launch, framework):
-    launch(resumes, framework)
-
-
-def resumes_undamped(folder, framework):
+@on_ranks(2)
+def test_an_undamped_run_keeps_the_warm_up_that_it_was_saved_with(tmp_path, framework):
     script, file = RUNS[framework]
-    whole = script(folder / "whole", {"ramp_steps": 2, "wire": "bfloat16"})
+    whole = script(tmp_path / "whole", {"ramp_steps": 2, "wire": "bfloat16"})
     undamped = {"damping": 0, "wire": "bfloat16"}
-    assert torch.equal(script(folder / "again", undamped, folder / "whole" / file), whole)
-    assert not torch.equal(script(folder / "fresh", undamped), whole)
+    assert torch.equal(script(tmp_path / "again", undamped, tmp_path / "whole" / file), whole)
+    assert not torch.equal(script(tmp_path / "fresh", undamped), whole)
 
 
 @pytest.mark.parametrize("framework", RUNS)
-def test_an_undamped_run_keeps_the_warm_up_that_it_was_saved_with(launch, framework):
-    launch(resumes_undamped, framework)
-
-
-def resumes_earlier_default(folder, framework):
+@on_ranks(2)
+def test_a_run_of_release_0_7_keeps_its_default(tmp_path, framework):
     """Each run saves after 2 of 12 steps, inside the warm-up of a quarter."""
     script, file = RUNS[framework]
     with mock.patch("small_runs.STEPS", 12):
         with as_release_0_7():
-            whole = script(folder / "old", w.NO_RECIPE)
-        assert torch.equal(script(folder / "new", {}, folder / "old" / file), whole)
-        assert torch.equal(script(folder / "same", {"damping": 0}, folder / "old" / file), whole)
-        assert not torch.equal(script(folder / "fresh", {}), whole)
+            whole = script(tmp_path / "old", w.NO_RECIPE)
+        assert torch.equal(script(tmp_path / "new", {}, tmp_path / "old" / file), whole)
+        assert torch.equal(
+            script(tmp_path / "same", {"damping": 0}, tmp_path / "old" / file), whole
+        )
+        assert not torch.equal(script(tmp_path / "fresh", {}), whole)
         if framework != "Accelerate":  # whose script always resumes after step 2
-            later = folder / "new" / file.replace("2", "4")
-            assert torch.equal(script(folder / "newer", {}, later), whole)
-
-
-@pytest.mark.parametrize("framework", RUNS)
-def test_a_run_of_release_0_7_keeps_its_default(launch, framework):
-    launch(resumes_earlier_default, framework)
+            later = tmp_path / "new" / file.replace("2", "4")
+            assert torch.equal(script(tmp_path / "newer", {}, later), whole)

@@ -8,6 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import workload as w
+from forking import on_ranks
 from lightning.pytorch.callbacks import BackboneFinetuning, ModelCheckpoint
 from reference import equal_on_all_ranks, flat, loss, mlp
 from scape.integrations.accelerate import Accelerator
@@ -30,7 +31,10 @@ def allow_skips():
     warnings.filterwarnings("ignore", "scape: no parameter has a gradient")
 
 
-def accelerate_skips(_, options, to_none):
+@on_host
+@pytest.mark.parametrize("options, to_none", [(DELAYED, True), (DELAYED, False)])
+@on_ranks(2)
+def test_accelerate_loses_one_step_per_spike(options, to_none):
     allow_skips()
     accelerator, model, skipped = Accelerator(scape={**options, "max_grad_norm": 1.0}), mlp(), []
     model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
@@ -46,18 +50,15 @@ def accelerate_skips(_, options, to_none):
     assert skipped == [7, 17]
 
 
-@on_host
-@pytest.mark.parametrize("options, to_none", [(DELAYED, True), (DELAYED, False)])
-def test_accelerate_loses_one_step_per_spike(launch, options, to_none):
-    launch(accelerate_skips, options, to_none)
-
-
 def prepared(options, **arguments):
     accelerator, model = Accelerator(scape=options, **arguments), mlp()
     return accelerator, *accelerator.prepare(model, torch.optim.AdamW(model.parameters(), eps=1e-3))
 
 
-def clips_by_earlier_norms(_, options):
+@on_host
+@pytest.mark.parametrize("options", [OVERLAPPED, DELAYED], ids=str)
+@on_ranks(2)
+def test_accelerate_has_a_norm_from_the_first_step(options):
     (accelerator, model, optimizer), norms = prepared({**options, "max_grad_norm": 9.0}), []
     for step in range(4):
         accelerator.backward(loss(model, step))
@@ -68,12 +69,8 @@ def clips_by_earlier_norms(_, options):
 
 
 @on_host
-@pytest.mark.parametrize("options", [OVERLAPPED, DELAYED], ids=str)
-def test_accelerate_has_a_norm_from_the_first_step(launch, options):
-    launch(clips_by_earlier_norms, options)
-
-
-def divided_batches(_):
+@on_ranks(2)
+def test_accelerate_leaves_accumulation_to_micro_batches():
     def run(accumulation, block, steps_inside=False):
         accelerator, model, optimizer = prepared(
             OVERLAPPED, gradient_accumulation_steps=accumulation
@@ -94,12 +91,8 @@ def divided_batches(_):
         assert torch.equal(run(*arguments), plain)
 
 
-@on_host
-def test_accelerate_leaves_accumulation_to_micro_batches(launch):
-    launch(divided_batches)
-
-
-def joins(_):
+@on_ranks(2)
+def test_accelerate_ends_a_join_with_equal_models():
     accelerator, model, optimizer = prepared(OVERLAPPED)
     model.teacher = torch.nn.Parameter(torch.zeros_like(model[0].bias), requires_grad=False)
 
@@ -118,10 +111,6 @@ def joins(_):
             epoch()
     optimizer.deliver()
     assert equal_on_all_ranks(model) and optimizer.optimizer.report()["step"] == 6
-
-
-def test_accelerate_ends_a_join_with_equal_models(launch):
-    launch(joins)
 
 
 class Skipping(Regression):
@@ -151,17 +140,14 @@ class Skipping(Regression):
         return is_large
 
 
-def lightning_skips(folder, automatic):
-    allow_skips()
-    options, module = {**DELAYED, "max_grad_norm": 1.0}, Skipping(automatic)
-    fit(folder, options, module, epoch(), max_epochs=3, gradient_clip_val=None, **OWN_DATA)
-    assert module.skipped == [7, 17]
-
-
 @on_host
 @pytest.mark.parametrize("automatic", [True, False])
-def test_lightning_loses_one_step_per_spike(launch, automatic):
-    launch(lightning_skips, automatic)
+@on_ranks(2)
+def test_lightning_loses_one_step_per_spike(tmp_path, automatic):
+    allow_skips()
+    options, module = {**DELAYED, "max_grad_norm": 1.0}, Skipping(automatic)
+    fit(tmp_path, options, module, epoch(), max_epochs=3, gradient_clip_val=None, **OWN_DATA)
+    assert module.skipped == [7, 17]
 
 
 class WithBackbone(Regression):

@@ -8,6 +8,7 @@ import pytest
 import torch
 import transformers
 import workload as w
+from forking import on_ranks
 from reference import equal_on_all_ranks, no_warning
 from safetensors.torch import load_file
 from scape.integrations.accelerate import Accelerator
@@ -39,8 +40,11 @@ class Prunes(transformers.TrainerCallback):
         control.should_training_stop |= state.global_step == self.stop
 
 
-def under_trainer(folder, stop):
-    args = training_arguments(folder, max_steps=6, save_steps=2, logging_strategy="no")
+@pytest.mark.filterwarnings('ignore:scape. set "damping"')
+@pytest.mark.parametrize("stop", [4, 6], ids=["early", "last"])
+@on_ranks(2)
+def test_trainer_runs_each_callback_once_and_saves_the_final_weights(tmp_path, stop):
+    args = training_arguments(tmp_path, max_steps=6, save_steps=2, logging_strategy="no")
     callback = Prunes(stop)
     trainer = Trainer(Regression(), args, train_dataset=rows(), callbacks=[callback], scape=RECIPE)
     trainer.remove_callback(transformers.PrinterCallback)
@@ -48,15 +52,9 @@ def under_trainer(folder, stop):
     assert callback.calls == {"on_optimizer_step": stop, "on_step_end": stop}
     assert is_pruned(trainer.model) and equal_on_all_ranks(trainer.model)
     (saved := Regression()).load_state_dict(
-        load_file(folder / f"checkpoint-{stop}/model.safetensors")
+        load_file(tmp_path / f"checkpoint-{stop}/model.safetensors")
     )
     assert torch.equal(w.flat(saved.parameters()), w.flat(trainer.model.parameters()))
-
-
-@pytest.mark.filterwarnings('ignore:scape. set "damping"')
-@pytest.mark.parametrize("stop", [4, 6], ids=["early", "last"])
-def test_trainer_runs_each_callback_once_and_saves_the_final_weights(launch, stop):
-    launch(under_trainer, stop)
 
 
 class StopsAndSaves(lightning.Callback):

@@ -8,6 +8,7 @@ import scape
 import torch
 import torch.distributed as dist
 import workload as w
+from forking import on_ranks
 from lightning import LightningModule
 from lightning.pytorch.callbacks import ModelCheckpoint
 from scripts import lightning_trainer
@@ -78,32 +79,26 @@ def fit(folder, options, module, loader=None, ckpt_path=None, **changes):
     return trainer, w.flat(module.parameters())
 
 
-def manual_optimization(folder):
+@on_ranks(2)
+def test_manual_optimization_with_two_optimizers(tmp_path):
     ddp = {"strategy": "ddp_find_unused_parameters_true"}
-    _, expected = fit(folder, None, TwoOptimizers(), gradient_clip_val=None, **ddp)
-    _, weights = fit(folder, w.DENSE, TwoOptimizers(), gradient_clip_val=None)
+    _, expected = fit(tmp_path, None, TwoOptimizers(), gradient_clip_val=None, **ddp)
+    _, weights = fit(tmp_path, w.DENSE, TwoOptimizers(), gradient_clip_val=None)
     assert (weights - expected).abs().max() <= 1e-6
 
 
-def test_manual_optimization_with_two_optimizers(launch):
-    launch(manual_optimization)
-
-
-def resume_within_an_epoch(folder):
-    saver = ModelCheckpoint(folder, "saved", every_n_train_steps=5)
-    trainer, expected = fit(folder, {}, Regression(), callbacks=saver)
-    _, weights = fit(folder, {}, Regression(), ckpt_path=folder / "saved.ckpt")
+@on_ranks(2)
+def test_stateful_loader_resumes_within_an_epoch(tmp_path):
+    saver = ModelCheckpoint(tmp_path, "saved", every_n_train_steps=5)
+    trainer, expected = fit(tmp_path, {}, Regression(), callbacks=saver)
+    _, weights = fit(tmp_path, {}, Regression(), ckpt_path=tmp_path / "saved.ckpt")
     assert torch.equal(weights, expected)
 
-    trainer.save_checkpoint(folder / "after.ckpt")
+    trainer.save_checkpoint(tmp_path / "after.ckpt")
     assert trainer.test(trainer.lightning_module, Batches(), verbose=False)[0]["loss"] > 0
     trainer.fit_loop.max_epochs = 2
-    trainer.fit(trainer.lightning_module, Batches(), ckpt_path=folder / "after.ckpt")
+    trainer.fit(trainer.lightning_module, Batches(), ckpt_path=tmp_path / "after.ckpt")
     assert trainer.optimizers[0].report()["step"] == 15
-
-
-def test_stateful_loader_resumes_within_an_epoch(launch):
-    launch(resume_within_an_epoch)
 
 
 def own_optimizer(folder):
@@ -118,10 +113,12 @@ def test_own_optimizer(launch):
     assert first == second
 
 
-def unknown_length(folder):
+@pytest.mark.gloo_only("tests/pytorch has damping on GPUs")
+@on_ranks(2)
+def test_a_run_of_unknown_length_is_damped_unless_a_group_opts_out(tmp_path):
     def weights(options, **group):
         module = Regression(lambda parameters: torch.optim.AdamW([{"params": parameters, **group}]))
-        return fit(folder, options, module, iter(Batches()))[1]
+        return fit(tmp_path, options, module, iter(Batches()))[1]
 
     damped = weights({"damping": 8, "ramp_steps": 1})
     assert torch.equal(weights({"recipe": None}), damped)
@@ -129,28 +126,20 @@ def unknown_length(folder):
     assert torch.equal(weights({}), weights({"damping": 8, "ramp_steps": 1, "delay": 1}))
 
 
-@pytest.mark.gloo_only("tests/pytorch has damping on GPUs")
-def test_a_run_of_unknown_length_is_damped_unless_a_group_opts_out(launch):
-    launch(unknown_length)
-
-
 class ClipsItself(Regression):
     def configure_gradient_clipping(self, optimizer, **_):
         torch.nn.utils.clip_grad_norm_(self.parameters(), 0.01)
 
 
-def refusals(folder):
+@on_ranks(2)
+def test_refusals(tmp_path):
     with pytest.raises(TypeError, match="^scape: the optimizer is SGD"):
-        fit(folder, {}, Regression(torch.optim.SGD))
+        fit(tmp_path, {}, Regression(torch.optim.SGD))
     with pytest.raises(TypeError, match="^scape: 'ddp_comm_hook' is not one of the options"):
-        fit(folder, {"ddp_comm_hook": print}, Regression())
+        fit(tmp_path, {"ddp_comm_hook": print}, Regression())
     with pytest.raises(ValueError, match="^scape: clipping by value"):
-        fit(folder, {}, Regression(), gradient_clip_algorithm="value")
+        fit(tmp_path, {}, Regression(), gradient_clip_algorithm="value")
     with pytest.raises(ValueError, match="^scape: .*max_steps"):
-        fit(folder, {"damping": 0}, Regression(), iter(Batches()))
+        fit(tmp_path, {"damping": 0}, Regression(), iter(Batches()))
     with pytest.raises(RuntimeError, match="^scape: clip_grad_norm_ has clipped this rank's own"):
-        fit(folder, {}, ClipsItself())
-
-
-def test_refusals(launch):
-    launch(refusals)
+        fit(tmp_path, {}, ClipsItself())

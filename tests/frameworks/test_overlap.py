@@ -12,6 +12,7 @@ import torch.distributed as dist
 import transformers
 import workload as w
 from accelerate.utils import GradientAccumulationPlugin
+from forking import on_ranks
 from reference import are_freed
 from scape._step.gradient_queue import GradientQueue
 from scape.integrations.accelerate import Accelerator
@@ -82,9 +83,15 @@ def test_weights_norms_and_resume(launch, record_property, framework):
     assert worst <= 1e-6
 
 
-def variant_resumes(folder, framework, variant):
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("framework", "variant"),
+    [("Trainer", "lora"), ("Accelerate", "bf16-autocast"), ("Lightning", "bf16-weights")],
+)
+@on_ranks(2)
+def test_resume_with_reentrant_checkpointing(tmp_path, framework, variant):
     def run(name, **arguments):
-        run = w.Run(folder / name, sparse_options(framework), variant, **arguments)
+        run = w.Run(tmp_path / name, sparse_options(framework), variant, **arguments)
         run.model.gradient_checkpointing_enable({"use_reentrant": True})
         return SCRIPTS[framework](run)
 
@@ -94,18 +101,12 @@ def variant_resumes(folder, framework, variant):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("framework", "variant"),
-    [("Trainer", "lora"), ("Accelerate", "bf16-autocast"), ("Lightning", "bf16-weights")],
-)
-def test_resume_with_reentrant_checkpointing(launch, framework, variant):
-    launch(variant_resumes, framework, variant)
-
-
-def overflow_on_one_rank(folder, framework):
+@pytest.mark.parametrize("framework", SCRIPTS)
+@on_ranks(2)
+def test_float16_overflow_skips_the_step_on_all_ranks(tmp_path, framework):
     runs = {"ddp": None, "dense": DENSE, "sparse": sparse_options(framework)}
     ddp, dense, sparse = (
-        SCRIPTS[framework](w.Run(folder / name, options, "fp16-scaler", overflow_at=3))
+        SCRIPTS[framework](w.Run(tmp_path / name, options, "fp16-scaler", overflow_at=3))
         for name, options in runs.items()
     )
     for run in (dense, sparse):
@@ -118,18 +119,13 @@ def overflow_on_one_rank(folder, framework):
     assert relative_distance(dense, ddp) <= 0.01
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("framework", SCRIPTS)
-def test_float16_overflow_skips_the_step_on_all_ranks(launch, framework):
-    launch(overflow_on_one_rank, framework)
-
-
 def prepared(accelerator):
     model = Regression()
     return accelerator, *accelerator.prepare(model, w.adamw(model.parameters()))
 
 
-def under_accelerate(folder):
+@on_ranks(2)
+def test_accumulation_and_refusals_under_accelerate(tmp_path):
     def backward():
         accelerator.backward(model(own_row())["loss"])
 
@@ -151,7 +147,7 @@ def under_accelerate(folder):
     with accelerator.no_sync(model):
         backward()
     with raises("not possible between a backward pass and step"):
-        accelerator.save_state(folder)
+        accelerator.save_state(tmp_path)
     backward()
     assert are_freed(model.parameters())
     with raises("clipping by value"):
@@ -170,17 +166,14 @@ def under_accelerate(folder):
     optimizer.step()
 
 
-def test_accumulation_and_refusals_under_accelerate(launch):
-    launch(under_accelerate)
-
-
 class ReadsGradients(transformers.TrainerCallback):
     def on_pre_optimizer_step(self, args, state, control, model, **kwargs):
         self.largest = [p.grad.max() for p in model.parameters() if p.grad is not None]
 
 
-def under_trainer(folder):
-    args, callbacks = training_arguments(folder), [ReadsGradients()]
+@on_ranks(2)
+def test_refusals_under_trainer(tmp_path):
+    args, callbacks = training_arguments(tmp_path), [ReadsGradients()]
     trainer = Trainer(Regression(), args, train_dataset=rows(), callbacks=callbacks, scape=DENSE)
     with raises("on_pre_optimizer_step uses the gradient of 'layers.0.weight'"):
         trainer.train()
@@ -194,10 +187,6 @@ def under_trainer(folder):
     torch.testing.assert_close(*(w.flat(t.model.parameters()) for t in (trainer, fresh)))
 
 
-def test_refusals_under_trainer(launch):
-    launch(under_trainer)
-
-
 class LogsNorms(Module):
     def on_before_optimizer_step(self, optimizer):
         self.log_dict(lightning.pytorch.utilities.grad_norm(self, 2))
@@ -208,22 +197,19 @@ class Zeroes(lightning.Callback):
         module.model.layers[0].bias.grad = None
 
 
-def under_lightning(folder):
+@on_ranks(2)
+def test_manual_optimization_and_refusals_under_lightning(tmp_path):
     with raises("on_before_optimizer_step .*uses the gradient of 'model.layers.0.weight'"):
-        fit(folder, DENSE, LogsNorms())
+        fit(tmp_path, DENSE, LogsNorms())
     with raises("setting grad to None came between"):
-        fit(folder, DENSE, Module(), callbacks=Zeroes(), enable_checkpointing=False)
+        fit(tmp_path, DENSE, Module(), callbacks=Zeroes(), enable_checkpointing=False)
 
     module = Module()
-    trainer = fit(folder, DENSE, module)
+    trainer = fit(tmp_path, DENSE, module)
     module.to(machine.device()).model(own_row())["loss"].backward()
     assert trainer.optimizers and all(p.grad is not None for p in module.parameters())
 
     ddp = {"strategy": "ddp_find_unused_parameters_true"}
-    _, expected = fit_batches(folder, None, TwoOptimizers(), gradient_clip_val=None, **ddp)
-    _, weights = fit_batches(folder, DENSE, TwoOptimizers(), gradient_clip_val=None)
+    _, expected = fit_batches(tmp_path, None, TwoOptimizers(), gradient_clip_val=None, **ddp)
+    _, weights = fit_batches(tmp_path, DENSE, TwoOptimizers(), gradient_clip_val=None)
     assert (weights - expected).abs().max() <= 1e-6
-
-
-def test_manual_optimization_and_refusals_under_lightning(launch):
-    launch(under_lightning)

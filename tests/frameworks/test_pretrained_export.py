@@ -7,6 +7,7 @@ import scape
 import torch
 import torch.distributed as dist
 import transformers
+from forking import on_ranks
 from safetensors.torch import load_file
 from scape import export
 
@@ -23,14 +24,16 @@ def base(kind):
     return transformers.AutoModelForCausalLM.from_config(config)
 
 
-def train_and_export(root, kind):
+@pytest.mark.parametrize("kind", ["renamed", "tied", "adapter"])
+@on_ranks(2)
+def test_from_pretrained_reads_the_export(tmp_path, kind):
     model = base(kind)
     if kind == "adapter":
         how = {"bias": "all", "use_dora": True, "modules_to_save": ["final_layer_norm"]}
         model = peft.get_peft_model(model, peft.LoraConfig(r=4, task_type="CAUSAL_LM", **how))
     trained = [p for p in model.parameters() if p.requires_grad]
     optimizer = scape.SparseAdamW(trained, 1e-2, model=model, ramp_steps=2, delay=1)
-    checkpoints = scape.Checkpoints(root / "saved", {"model": model, "optimizer": optimizer})
+    checkpoints = scape.Checkpoints(tmp_path / "saved", {"model": model, "optimizer": optimizer})
     for _ in range(4):
         model(input_ids=TOKENS + dist.get_rank(), labels=TOKENS).loss.backward()
         optimizer.step()
@@ -39,18 +42,15 @@ def train_and_export(root, kind):
     checkpoints.wait()
     optimizer.deliver()
     if dist.get_rank() == 0:
-        export.main([str(root / "saved"), f"{root}/ours/"])
-        model.save_pretrained(root / "theirs")
-        ours, theirs = (load_file(*(root / x).glob("*.safetensors")) for x in ("ours", "theirs"))
+        export.main([str(tmp_path / "saved"), f"{tmp_path}/ours/"])
+        model.save_pretrained(tmp_path / "theirs")
+        ours, theirs = (
+            load_file(*(tmp_path / x).glob("*.safetensors")) for x in ("ours", "theirs")
+        )
         if kind == "adapter":
-            loaded = peft.PeftModel.from_pretrained(base(kind), root / "ours")
+            loaded = peft.PeftModel.from_pretrained(base(kind), tmp_path / "ours")
             assert not any("base_layer.weight" in key for key in ours)
         else:
-            loaded = transformers.AutoModelForCausalLM.from_pretrained(root / "ours")
+            loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "ours")
             assert ours.keys() == theirs.keys()
         assert torch.equal(loaded.eval()(TOKENS).logits, model.eval()(TOKENS).logits)
-
-
-@pytest.mark.parametrize("kind", ["renamed", "tied", "adapter"])
-def test_from_pretrained_reads_the_export(launch, kind):
-    launch(train_and_export, kind)

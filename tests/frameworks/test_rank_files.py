@@ -11,6 +11,7 @@ import scape
 import torch
 import torch.distributed as dist
 import workload as w
+from forking import on_ranks
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import TorchCheckpointIO
 from scape._state import rank_files
@@ -34,29 +35,33 @@ def once(function, *args):
     dist.barrier()
 
 
-def saves_and_resumes(folder, framework):
+@pytest.mark.parametrize(
+    "framework", ["Trainer", pytest.param("Accelerate", marks=pytest.mark.slow), "Lightning"]
+)
+@on_ranks(2)
+def test_saving_resuming_rotation_and_bad_files(tmp_path, framework):
     script, name = RUNS[framework]
     apart, whole = (APART, {}) if framework == "Lightning" else ({}, WHOLE)  # {}: the default
     with patch.object(scape.SparseAdamW, "consolidate_state_dict", side_effect=AssertionError):
-        expected = script(folder / "first", apart)
-    once(shutil.move, folder / "first", folder / "moved")
-    saved = folder / "moved" / name
+        expected = script(tmp_path / "first", apart)
+    once(shutil.move, tmp_path / "first", tmp_path / "moved")
+    saved = tmp_path / "moved" / name
     files = files_of(saved)
     assert [file.suffix for file in files] == [".rank-0-of-2", ".rank-1-of-2"]
 
     with patch.object(rank_files, "_read_parts", wraps=rank_files._read_parts) as read:
-        assert torch.equal(script(folder / "resumed", {}, saved), expected)
+        assert torch.equal(script(tmp_path / "resumed", {}, saved), expected)
     assert [call.args[1] for call in read.call_args_list] == [dist.get_rank()]
 
-    script(folder / "rotated", apart, keep=1)
-    assert len([*(folder / "rotated").rglob("*.rank-*")]) == 2
-    assert not [*folder.rglob(".scape*")]
+    script(tmp_path / "rotated", apart, keep=1)
+    assert len([*(tmp_path / "rotated").rglob("*.rank-*")]) == 2
+    assert not [*tmp_path.rglob(".scape*")]
 
-    script(folder / "whole", whole)
-    assert not [*(folder / "whole").rglob("*.rank-*")]
-    assert torch.equal(script(folder / "from whole", {}, folder / "whole" / name), expected)
+    script(tmp_path / "whole", whole)
+    assert not [*(tmp_path / "whole").rglob("*.rank-*")]
+    assert torch.equal(script(tmp_path / "from whole", {}, tmp_path / "whole" / name), expected)
 
-    stale = next((folder / "rotated").rglob("*.rank-1-of-2"))
+    stale = next((tmp_path / "rotated").rglob("*.rank-1-of-2"))
     for problem, damage in {
         "is of another checkpoint": lambda: shutil.copy(stale, files[1]),
         "has the state of another rank": lambda: shutil.copy(files[0], files[1]),
@@ -65,14 +70,7 @@ def saves_and_resumes(folder, framework):
     }.items():
         once(damage)
         with pytest.raises(ValueError, match=f"^scape, rank 1: .*rank-1-of-2 {problem}"):
-            script(folder / "failed", {}, saved)
-
-
-@pytest.mark.parametrize(
-    "framework", ["Trainer", pytest.param("Accelerate", marks=pytest.mark.slow), "Lightning"]
-)
-def test_saving_resuming_rotation_and_bad_files(launch, framework):
-    launch(saves_and_resumes, framework)
+            script(tmp_path / "failed", {}, saved)
 
 
 def save_both(folder, framework, **more):
@@ -130,8 +128,9 @@ def prepared(**options):
     return accelerator, optimizer
 
 
-def one_folder(folder):
-    file = folder / "state" / "optimizer.bin"
+@on_ranks(2)
+def test_saving_again_to_a_folder_and_loading_by_hand(tmp_path):
+    file = tmp_path / "state" / "optimizer.bin"
     accelerator, optimizer = prepared()
     accelerator.save_state(file.parent)
     once(shutil.copy, files_of(file)[0], f"{file}.rank-2-of-3")
@@ -157,39 +156,29 @@ def one_folder(folder):
         prepared(consolidate_checkpoints="yes")
 
 
-def test_saving_again_to_a_folder_and_loading_by_hand(launch):
-    launch(one_folder)
-
-
-def separate_disks(folder):
-    (folder / str(dist.get_rank())).mkdir()
-    os.chdir(folder / str(dist.get_rank()))
+@on_ranks(2)
+def test_without_a_shared_file_system_the_state_is_consolidated(tmp_path):
+    (tmp_path / str(dist.get_rank())).mkdir()
+    os.chdir(tmp_path / str(dist.get_rank()))
     prepared()[0].save_state("state")
     dist.barrier()
-    assert not [*folder.rglob("*.rank-*")]
+    assert not [*tmp_path.rglob("*.rank-*")]
     accelerator = prepared(**APART)[0]
-    accelerator.load_state(folder / "0" / "state")
+    accelerator.load_state(tmp_path / "0" / "state")
     with pytest.raises(ValueError, match="^scape: .*which rank 1 does not reach"):
         accelerator.save_state("state")
 
 
-def test_without_a_shared_file_system_the_state_is_consolidated(launch):
-    launch(separate_disks)
-
-
-def each_node(folder):
+@pytest.mark.gloo_only("both ranks act as local rank 0, and would share its GPU")
+@pytest.mark.slow
+@on_ranks(2)
+def test_each_node_keeps_its_ranks_files(tmp_path):
     os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", MASTER_ADDR="127.0.0.1")
-    (script, name), own = RUNS["Accelerate"], folder / f"node-{dist.get_rank()}"
+    (script, name), own = RUNS["Accelerate"], tmp_path / f"node-{dist.get_rank()}"
     expected = script(own / "first", APART, save_on_each_node=True)
     saved = own / "first" / name
     assert [file.suffix for file in files_of(saved)] == [f".rank-{dist.get_rank()}-of-2"]
     assert torch.equal(script(own / "resumed", APART, saved, save_on_each_node=True), expected)
-
-
-@pytest.mark.gloo_only("both ranks act as local rank 0, and would share its GPU")
-@pytest.mark.slow
-def test_each_node_keeps_its_ranks_files(launch):
-    launch(each_node)
 
 
 def expect_resume(folder, checkpoint, expected):
@@ -198,23 +187,24 @@ def expect_resume(folder, checkpoint, expected):
     assert torch.equal(w.flat(module.parameters()), expected)
 
 
-def moved_checkpoints(folder):
-    module, saver = Module(), ModelCheckpoint(folder / "run", "{step}", save_top_k=-1)
-    trainer = fit(folder, APART, module, callbacks=saver)
-    expected, saved = w.flat(module.parameters()), folder / "run" / f"step={SAVED}.ckpt"
-    once(os.symlink, saved, folder / "link.ckpt")
-    expect_resume(folder, folder / "link.ckpt", expected)
+@on_ranks(2)
+def test_lightning_checkpoints_that_are_moved_linked_and_overwritten(tmp_path):
+    module, saver = Module(), ModelCheckpoint(tmp_path / "run", "{step}", save_top_k=-1)
+    trainer = fit(tmp_path, APART, module, callbacks=saver)
+    expected, saved = w.flat(module.parameters()), tmp_path / "run" / f"step={SAVED}.ckpt"
+    once(os.symlink, saved, tmp_path / "link.ckpt")
+    expect_resume(tmp_path, tmp_path / "link.ckpt", expected)
 
-    once(shutil.move, saved, folder / "moved.ckpt")
+    once(shutil.move, saved, tmp_path / "moved.ckpt")
     for _ in range(2):
         trainer.save_checkpoint(saved)
         assert len(files_of(saved)) == 4
         dist.barrier()
     once(trainer.strategy.remove_checkpoint, saved)
     assert len(files_of(saved)) == 2
-    expect_resume(folder, folder / "moved.ckpt", expected)
+    expect_resume(tmp_path, tmp_path / "moved.ckpt", expected)
 
-    last = folder / "last.ckpt"
+    last = tmp_path / "last.ckpt"
     trainer.save_checkpoint(last)
     before = files_of(last)
     dist.barrier()
@@ -234,41 +224,31 @@ def moved_checkpoints(folder):
     assert dist.get_rank() > 0 or {"0", "1"} <= state["state"][0]["scape"].keys()
 
 
-def test_lightning_checkpoints_that_are_moved_linked_and_overwritten(launch):
-    launch(moved_checkpoints)
-
-
 class OwnIO(TorchCheckpointIO):
     pass
 
 
-def taken_elsewhere(folder):
+@pytest.mark.slow
+@on_ranks(2)
+def test_lightning_consolidates_by_default_and_warns_of_a_large_state(tmp_path):
     with (
         patch.object(lightning_checkpoints, "LARGE_STATE_BYTES", 0),
         patch.object(lightning_checkpoints, "rank_zero_warn") as warn,
     ):
-        fit(folder, {}, Module(), callbacks=ModelCheckpoint(folder / "one"), plugins=OwnIO())
+        fit(tmp_path, {}, Module(), callbacks=ModelCheckpoint(tmp_path / "one"), plugins=OwnIO())
     assert "consolidate_checkpoints=False" in warn.call_args.args[0]
-    assert len([*folder.rglob("*.ckpt")]) == 1 and not [*folder.rglob("*.rank-*")]
+    assert len([*tmp_path.rglob("*.ckpt")]) == 1 and not [*tmp_path.rglob("*.rank-*")]
     with pytest.raises(ValueError, match="^scape: .*would bypass OwnIO"):
-        fit(folder, APART, Module(), callbacks=ModelCheckpoint(folder / "no"), plugins=OwnIO())
+        fit(tmp_path, APART, Module(), callbacks=ModelCheckpoint(tmp_path / "no"), plugins=OwnIO())
 
 
 @pytest.mark.slow
-def test_lightning_consolidates_by_default_and_warns_of_a_large_state(launch):
-    launch(taken_elsewhere)
-
-
-def by_url(folder):
-    module, url = Module(), f"file://{folder}/run/saved.ckpt"
-    trainer = fit(folder, APART, module, callbacks=None, enable_checkpointing=False)
+@on_ranks(2)
+def test_lightning_saves_to_a_url(tmp_path):
+    module, url = Module(), f"file://{tmp_path}/run/saved.ckpt"
+    trainer = fit(tmp_path, APART, module, callbacks=None, enable_checkpointing=False)
     trainer.save_checkpoint(url)
-    assert len(files_of(folder / "run" / "saved.ckpt")) == 2
-    expect_resume(folder, url, w.flat(module.parameters()))
+    assert len(files_of(tmp_path / "run" / "saved.ckpt")) == 2
+    expect_resume(tmp_path, url, w.flat(module.parameters()))
     once(trainer.strategy.remove_checkpoint, url)
-    assert not [*(folder / "run").iterdir()]
-
-
-@pytest.mark.slow
-def test_lightning_saves_to_a_url(launch):
-    launch(by_url)
+    assert not [*(tmp_path / "run").iterdir()]

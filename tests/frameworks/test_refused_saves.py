@@ -12,6 +12,7 @@ import torch.distributed.checkpoint as dcp
 import transformers
 import workload as w
 from accelerate.utils import ProjectConfiguration
+from forking import on_ranks
 from lightning.pytorch.callbacks import Callback, OnExceptionCheckpoint
 from scape._state.rank_files import Folder
 from scape.integrations.accelerate import Accelerator
@@ -75,8 +76,9 @@ def trainer_of(folder, options, *callbacks):
     return trainer
 
 
-def under_trainer(folder):
-    run = folder / "run"
+@on_ranks(2)
+def test_trainer(tmp_path):
+    run = tmp_path / "run"
     with pytest.raises(RuntimeError, match=IN_STEP):
         trainer_of(run, OVERLAP, Preempt()).train()
     assert [path.name for path in run.iterdir()] == [f"checkpoint-{SAVED}"]
@@ -84,15 +86,11 @@ def under_trainer(folder):
         trainer_of(run, OVERLAP).train(resume_from_checkpoint=True)
     assert trainer_of(run, OVERLAP).train(resume_from_checkpoint=True).global_step == STEPS
 
-    enter_own_disk(folder)
+    enter_own_disk(tmp_path)
     with pytest.raises(ValueError, match=UNREACHABLE):
         trainer_of("run", APART).train()
     dist.barrier()
-    assert not [*folder.glob("disk-*/run/*")]
-
-
-def test_trainer(launch):
-    launch(under_trainer)
+    assert not [*tmp_path.glob("disk-*/run/*")]
 
 
 def prepared(project=None, **options):
@@ -106,8 +104,9 @@ def prepared(project=None, **options):
     return accelerator, *pairs[1]
 
 
-def under_accelerate(folder):
-    run = folder / "run"
+@on_ranks(2)
+def test_accelerate_and_torch_distributed_checkpoint(tmp_path):
+    run = tmp_path / "run"
     project = ProjectConfiguration(str(run), automatic_checkpoint_naming=True, total_limit=1)
     accelerator, model, optimizer = prepared(project, rank_local="layers.2.bias", **OVERLAP)
     accelerator.save_state()
@@ -146,12 +145,9 @@ def under_accelerate(folder):
     accelerator.load_state()
 
 
-def test_accelerate_and_torch_distributed_checkpoint(launch):
-    launch(under_accelerate)
-
-
-def unusable_folders(folder):
-    run = folder / "run"
+@on_ranks(2)
+def test_rank_files_that_cannot_be_written(tmp_path):
+    run = tmp_path / "run"
     accelerator, model, optimizer = prepared(**APART)
     accelerator.save_state(run / "old")
     with full_disk_on_rank_1():
@@ -171,32 +167,25 @@ def unusable_folders(folder):
         accelerator.save_state(run / "new")
 
 
-def test_rank_files_that_cannot_be_written(launch):
-    launch(unusable_folders)
-
-
 class FailInAccumulation(Callback):
     def on_train_batch_start(self, trainer, module, batch, index):
         if index == 1:
             raise MemoryError
 
 
-def under_lightning(folder):
-    run = folder / "run"
+@on_ranks(2)
+def test_lightning(tmp_path):
+    run = tmp_path / "run"
     plain = {"callbacks": None, "enable_checkpointing": False}
-    trainer = fit(folder, APART, Module(), **plain)
+    trainer = fit(tmp_path, APART, Module(), **plain)
     trainer.save_checkpoint(run / "last.ckpt")
-    more = {"accumulate_grad_batches": 2, "max_epochs": STEPS, "default_root_dir": folder}
+    more = {"accumulate_grad_batches": 2, "max_epochs": STEPS, "default_root_dir": tmp_path}
     for options in APART, {}:  # Lightning resumes from the file that the callback would overwrite
         callbacks = [FailInAccumulation(), OnExceptionCheckpoint(run, "last")]
         with refused(run, IN_STEP):
-            fit(folder, {**OVERLAP, **options}, Module(), callbacks=callbacks, **more)
+            fit(tmp_path, {**OVERLAP, **options}, Module(), callbacks=callbacks, **more)
     with full_disk_on_rank_1(), refused(run, "disk full", OSError):
         trainer.save_checkpoint(run / "last.ckpt")
     enter_own_disk(run)
     with refused(run, UNREACHABLE, ValueError):
         trainer.save_checkpoint("deep/last.ckpt")
-
-
-def test_lightning(launch):
-    launch(under_lightning)

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 import transformers
 import workload as w
+from forking import on_ranks
 from lightning.pytorch.callbacks import LearningRateFinder
 from scape.integrations.accelerate import Accelerator
 from scape.integrations.trainer import Trainer
@@ -40,7 +41,8 @@ def rows(count):
     return [{"x": x} for x in torch.randn(count, 32, generator=torch.Generator().manual_seed(0))]
 
 
-def drops_under_accelerate(folder):
+@on_ranks(2)
+def test_accelerate_forgets_the_limit_of_a_dropped_step():
     def run(accelerator, clear, plain_backward):
         model = Regression()
         wrapped, optimizer = accelerator.prepare(model, w.adamw(model.parameters()))
@@ -67,11 +69,8 @@ def drops_under_accelerate(folder):
             assert estimates.tolist() == pytest.approx(norms.tolist(), rel=0.1)
 
 
-def test_accelerate_forgets_the_limit_of_a_dropped_step(launch):
-    launch(drops_under_accelerate)
-
-
-def limits_that_hold(folder):
+@on_ranks(2)
+def test_a_limit_holds_as_long_as_its_gradients():
     accelerator, models = Accelerator(), [Regression().to(machine.device()) for _ in range(2)]
     optimizers = [scape.SparseAdamW(m.parameters(), max_grad_norm=2, **w.DENSE) for m in models]
     *_, first, second = accelerator.prepare(*models, *optimizers)
@@ -88,10 +87,6 @@ def limits_that_hold(folder):
     optimizers[1].max_grad_norm = 3
     second.zero_grad()
     assert optimizers[1].max_grad_norm == 3
-
-
-def test_a_limit_holds_as_long_as_its_gradients(launch):
-    launch(limits_that_hold)
 
 
 class Module(lightning.LightningModule):
@@ -135,13 +130,10 @@ def fit(folder, options, module, steps, **changes):
     return module
 
 
-def drops_under_lightning(folder):
-    ddp, dense = (fit(folder, options, Dropping(), len(LIMITS)) for options in (None, w.DENSE))
+@on_ranks(2)
+def test_lightning_forgets_the_limit_of_a_dropped_step(tmp_path):
+    ddp, dense = (fit(tmp_path, options, Dropping(), len(LIMITS)) for options in (None, w.DENSE))
     assert (w.flat(dense.parameters()) - w.flat(ddp.parameters())).abs().max() <= 1e-6
-
-
-def test_lightning_forgets_the_limit_of_a_dropped_step(launch):
-    launch(drops_under_lightning)
 
 
 UNDAMPED = {"damping": 0}  # with a sparsity warm-up of three quarters of the run
@@ -159,7 +151,8 @@ class Densities(transformers.TrainerCallback):
         self.seen.append(optimizer.optimizer.report()["density"])
 
 
-def retries(folder):
+@on_ranks(2)
+def test_the_warm_up_follows_trainers_search_for_a_batch_size(tmp_path):
     def run(options, batch_size, failing_call=0):
         calls, densities, model = iter(range(1000)), Densities(), Regression()
 
@@ -170,7 +163,7 @@ def retries(folder):
         model.layer.register_forward_hook(run_out_of_memory)
         changes = {"gradient_accumulation_steps": 1, "num_train_epochs": 1, "save_strategy": "no"}
         changes.update(per_device_train_batch_size=batch_size, auto_find_batch_size=True)
-        args = training_arguments(folder, logging_strategy="no", **changes)
+        args = training_arguments(tmp_path, logging_strategy="no", **changes)
         Trainer(model, args, train_dataset=rows(96), callbacks=[densities], scape=options).train()
         return densities.seen
 
@@ -183,11 +176,8 @@ def retries(folder):
     assert warm_up(run({"recipe": "recommended", "delay": 0}, 4)) == 1
 
 
-def test_the_warm_up_follows_trainers_search_for_a_batch_size(launch):
-    launch(retries)
-
-
-def new_schedule(folder):
+@on_ranks(2)
+def test_the_warm_up_follows_a_new_schedule_under_accelerate():
     accelerator, model = Accelerator(scape=UNDAMPED), Regression()
     optimizer = w.adamw(model.parameters())
     for steps in (8, 16):
@@ -201,20 +191,13 @@ def new_schedule(folder):
     assert warm_up(densities) == 12
 
 
-def test_the_warm_up_follows_a_new_schedule_under_accelerate(launch):
-    launch(new_schedule)
-
-
 class Lengthen(lightning.Callback):
     def on_fit_start(self, trainer, module):
         trainer.fit_loop.max_epochs = 3
 
 
-def changed_by_callbacks(folder):
-    assert warm_up(fit(folder, UNDAMPED, Module(), 8, callbacks=Lengthen()).densities) == 18
+@on_ranks(2)
+def test_the_warm_up_follows_lightnings_callbacks(tmp_path):
+    assert warm_up(fit(tmp_path, UNDAMPED, Module(), 8, callbacks=Lengthen()).densities) == 18
     finder = LearningRateFinder(num_training_steps=8, early_stop_threshold=None, update_attr=False)
-    assert warm_up(fit(folder, UNDAMPED, Module(), 24, callbacks=finder).densities) == 18
-
-
-def test_the_warm_up_follows_lightnings_callbacks(launch):
-    launch(changed_by_callbacks)
+    assert warm_up(fit(tmp_path, UNDAMPED, Module(), 24, callbacks=finder).densities) == 18

@@ -2,8 +2,6 @@
 """RotatedAdam and ShardedOptimizer of examples/pytorch/paci."""
 
 import copy
-import functools
-import inspect
 import io
 import math
 import sys
@@ -14,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from forking import on_ranks
 from torch import nn
 
 sys.path.append(str(Path(__file__).parents[2] / "examples" / "pytorch" / "paci"))
@@ -22,19 +21,6 @@ from rotated_adam import VARIANTS, RotatedAdam, parameter_groups, refresh_interv
 from sharded_optimizer import ShardedOptimizer  # noqa: E402
 
 SHAPES = [(6, 6), (6, 6), (4, 9), (9, 2, 2), (7,), ()]
-
-
-def on_a_rank(test):
-    """Runs the test's body in a forked rank, on the CPU and on a GPU."""
-
-    @functools.wraps(test)
-    def run(launch, **cases):
-        launch(lambda _: test(**cases), count=1)
-
-    names = ["launch", *inspect.signature(test).parameters]
-    keyword = inspect.Parameter.KEYWORD_ONLY
-    run.__signature__ = inspect.Signature([inspect.Parameter(name, keyword) for name in names])
-    return run
 
 
 def randoms(seed, dtype=torch.float32):
@@ -61,7 +47,7 @@ def same(a, b):
     return all(map(torch.equal, a, b))
 
 
-@on_a_rank
+@on_ranks(1)
 def test_without_a_rotated_side_it_is_adamw_in_each_group():
     def groups():
         params = weights()
@@ -72,7 +58,7 @@ def test_without_a_rotated_side_it_is_adamw_in_each_group():
     torch.testing.assert_close(ours, theirs)
 
 
-@on_a_rank
+@on_ranks(1)
 def test_the_limit_leaves_out_the_longer_side():
     optimizer = RotatedAdam(params := weights(), dimension_limit=8)
     sides = [{"left", "right"} & optimizer.state[p].keys() for p in params[1:5]]
@@ -80,7 +66,7 @@ def test_the_limit_leaves_out_the_longer_side():
 
 
 @pytest.mark.gloo_only("its tensors are on the CPU")
-@on_a_rank
+@on_ranks(1)
 def test_embeddings_vectors_and_named_tensors_get_adamw():
     model = nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 4), nn.Linear(4, 9))
     optimizer = RotatedAdam(parameter_groups(model, plain=model[2].parameters()))
@@ -92,7 +78,7 @@ def test_embeddings_vectors_and_named_tensors_get_adamw():
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-@on_a_rank
+@on_ranks(1)
 def test_a_batch_steps_each_matrix_as_if_alone(variant):
     options = {"variant": variant, "eps": 1e-3, "refresh_interval": 3}
     together = RotatedAdam(weights(torch.float64), **options)
@@ -102,14 +88,14 @@ def test_a_batch_steps_each_matrix_as_if_alone(variant):
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-@on_a_rank
+@on_ranks(1)
 def test_16_bit_weights_are_the_rounded_float32_ones(dtype):
     short, full = (train(RotatedAdam(weights(d)), range(25)) for d in (dtype, torch.float32))
     assert same(short, [p.to(dtype) for p in full]) and not same(short, weights(dtype))
 
 
 @pytest.mark.parametrize("bad", [None, math.nan, -math.inf, 1e30])
-@on_a_rank
+@on_ranks(1)
 def test_a_bad_gradient_skips_only_its_matrix(bad):
     def spoil(step, gradients):
         if step == 4:
@@ -126,7 +112,7 @@ def test_a_bad_gradient_skips_only_its_matrix(bad):
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("first", [0, math.nan, 1e-30, 1])
 @pytest.mark.gloo_only("its tensors are on the CPU")
-@on_a_rank
+@on_ranks(1)
 def test_a_rank_one_problem_is_solved_after_any_first_gradients(variant, first):
     torch.manual_seed(0)
     p, x, y = nn.Parameter(torch.zeros(5, 9)), torch.randn(9), torch.randn(5)
@@ -140,7 +126,7 @@ def test_a_rank_one_problem_is_solved_after_any_first_gradients(variant, first):
     torch.testing.assert_close(basis.T @ basis, torch.eye(5))
 
 
-@on_a_rank
+@on_ranks(1)
 def test_a_state_resumes_bitwise():
     for dtype, variant, stop in (torch.bfloat16, VARIANTS[0], 7), (torch.float32, VARIANTS[2], 0):
         first, file = RotatedAdam(weights(dtype), lr=0.01, variant=variant), io.BytesIO()
@@ -153,7 +139,7 @@ def test_a_state_resumes_bitwise():
 
 
 @pytest.mark.gpu_only
-@on_a_rank
+@on_ranks(1)
 def test_only_a_refresh_waits_for_the_device():
     optimizer = RotatedAdam(weights(torch.bfloat16))
     params = train(optimizer, range(1))
@@ -166,7 +152,7 @@ def test_only_a_refresh_waits_for_the_device():
     assert same(params[:1], before) and not same(params, before)
 
 
-@on_a_rank
+@on_ranks(1)
 def test_a_tensor_that_is_unfrozen_starts_afresh():
     optimizer = RotatedAdam([weights()[0].requires_grad_(False), weights()[1]])
     late, _ = train(optimizer, range(3), lambda _, gradients: [None, gradients[1]])
@@ -174,7 +160,7 @@ def test_a_tensor_that_is_unfrozen_starts_afresh():
     assert same(train(optimizer, range(12)), train(RotatedAdam(weights()[:1]), range(12)))
 
 
-@on_a_rank
+@on_ranks(1)
 def test_bad_options_and_states_are_refused_before_anything_changes():
     bad = {"lr": -1, "eps": 0, "betas": (1, 0), "variant": "3rd", "refresh_interval": 0.5}
     for name, value in {**bad, "maximize": True}.items():
@@ -229,7 +215,8 @@ def test_replicas_share_the_state_and_step_on_the_clipped_mean(launch, tensors):
     assert sorted(name for _, names in results for name in names) == [*map(str, range(tensors))]
 
 
-def torchs_adamw(folder):
+@on_ranks(3)
+def test_torchs_adamw_skips_and_resumes(tmp_path):
     """Rank 2 owns nothing. Step 3 has an Inf, and the run is reloaded after it."""
     rank, options = dist.get_rank(), {"eps": 1e-2, "lr": 0.01, "amsgrad": True}
     module, alone = nn.ParameterList(weights()[:2]), weights()[:2]
@@ -242,17 +229,13 @@ def torchs_adamw(folder):
             module[0].grad[0, 0] = math.inf
         sharded.step()
         if step == 3:
-            dcp.save({"optimizer": sharded}, checkpoint_id=folder / "state")
+            dcp.save({"optimizer": sharded}, checkpoint_id=tmp_path / "state")
             sharded = sharded_over_all(module, torch.optim.AdamW, amsgrad=True)
-            dcp.load({"optimizer": sharded}, checkpoint_id=folder / "state")
+            dcp.load({"optimizer": sharded}, checkpoint_id=tmp_path / "state")
         else:
             nn.utils.clip_grad_norm_(alone, 1.0)
             reference.step()
     torch.testing.assert_close([*module], alone)
-
-
-def test_torchs_adamw_skips_and_resumes(launch):
-    launch(torchs_adamw, count=3)
 
 
 def save_and_misuse(folder):
@@ -284,7 +267,8 @@ def test_replicas_keep_options_and_buffers_and_refuse_misuse(launch):
     assert same(*launch(save_and_misuse))
 
 
-def freeze_with_a_gradient(_):
+@on_ranks(2)
+def test_a_frozen_tensor_stops_on_its_owner_too():
     module = nn.ParameterList(weights())
     optimizer = sharded_over_all(module)
     sum(p.sum() for p in module).backward()
@@ -293,7 +277,3 @@ def freeze_with_a_gradient(_):
     frozen = module[0].requires_grad_(False).clone()
     optimizer.step()
     assert torch.equal(module[0], frozen)
-
-
-def test_a_frozen_tensor_stops_on_its_owner_too(launch):
-    launch(freeze_with_a_gradient)

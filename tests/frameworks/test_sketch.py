@@ -8,6 +8,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from scape.integrations._shared.clipping import DeferredClipping
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -38,7 +39,8 @@ def estimate(tensors, missing=()):
     return DeferredClipping(optimizer).norm().item()
 
 
-def estimates(folder):
+@on_ranks(2)
+def test_estimates():
     for name, tensors in gradients():
         mean = (
             torch.cat([g.to_dense().double().flatten() for g in tensors]).to(machine.device()) / 2
@@ -52,11 +54,8 @@ def estimates(folder):
     assert estimate([torch.full((3,), torch.inf if first else 0.0)]) == torch.inf
 
 
-def test_estimates(launch):
-    launch(estimates)
-
-
-def operations(folder):
+@on_ranks(2)
+def test_launches_do_not_grow_with_the_tensors():
     def count(tensors):
         model = torch.nn.ParameterList([torch.ones(600, 500) for _ in range(tensors)])
         optimizer = scape.SparseAdamW(model.to(machine.device()).parameters(), density=1)
@@ -75,7 +74,3 @@ def operations(folder):
 
     count(1)  # makes the signs
     assert count(6) == count(1)
-
-
-def test_launches_do_not_grow_with_the_tensors(launch):
-    launch(operations)

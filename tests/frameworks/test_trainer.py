@@ -14,6 +14,7 @@ import torch.distributed as dist
 import transformers
 import workload as w
 from accelerate import PartialState
+from forking import on_ranks
 from scape.integrations.trainer import Trainer
 from scripts import training_arguments, with_trainer
 
@@ -22,8 +23,9 @@ class Seq2SeqTrainer(Trainer, transformers.Seq2SeqTrainer):
     pass
 
 
-def mixin_with_own_adamw_and_no_clipping(folder):
-    runs = [w.Run(folder / "ddp"), w.Run(folder / "dense", w.DENSE)]
+@on_ranks(2)
+def test_mixin_with_own_adamw_and_no_clipping(tmp_path):
+    runs = [w.Run(tmp_path / "ddp"), w.Run(tmp_path / "dense", w.DENSE)]
     for run in runs:
         optimizer = torch.optim.AdamW(run.model.parameters(), lr=1e-4, eps=w.EPS)
         scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1e-4, total_steps=4)
@@ -40,14 +42,12 @@ def mixin_with_own_adamw_and_no_clipping(folder):
     assert dense.trainer.optimizer.optimizer.report()["step"] == 7
 
 
-def test_mixin_with_own_adamw_and_no_clipping(launch):
-    launch(mixin_with_own_adamw_and_no_clipping)
-
-
-def own_optimizer_saved_on_each_node(folder):
+@pytest.mark.gloo_only("both ranks act as local rank 0, and would share its GPU")
+@on_ranks(2)
+def test_own_optimizer_saved_on_each_node(tmp_path):
     os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", MASTER_ADDR="127.0.0.1")
     # With LoRA, because Transformers writes a whole model on rank 0 alone.
-    own = folder / f"node-{dist.get_rank()}"
+    own = tmp_path / f"node-{dist.get_rank()}"
     runs = [w.Run(own, {}, "lora"), w.Run(own / "resumed", {}, "lora", resume=own)]
     for run in runs:
         optimizer = scape.SparseAdamS(run.model.parameters(), ramp_steps=2, model=run.model)
@@ -57,16 +57,12 @@ def own_optimizer_saved_on_each_node(folder):
     assert torch.equal(runs[0].weights(), runs[1].weights())
 
 
-@pytest.mark.gloo_only("both ranks act as local rank 0, and would share its GPU")
-def test_own_optimizer_saved_on_each_node(launch):
-    launch(own_optimizer_saved_on_each_node)
-
-
-def refusals(folder):
+@on_ranks(2)
+def test_refusals(tmp_path):
     model = w.llama()
 
     def train(scape=None, **changes):
-        args = training_arguments(folder)
+        args = training_arguments(tmp_path)
         vars(args).update(changes)
         Trainer(model, args, train_dataset=w.examples(), scape=scape).train()
 
@@ -82,11 +78,8 @@ def refusals(folder):
             train(**arguments)
 
 
-def test_refusals(launch):
-    launch(refusals)
-
-
-def tied_model_with_evaluation(folder):
+@on_ranks(2)
+def test_tied_model_with_evaluation(tmp_path):
     def model_init():
         config = w.llama().config
         config.tie_word_embeddings = True
@@ -94,18 +87,14 @@ def tied_model_with_evaluation(folder):
 
     evaluation = {"eval_strategy": "steps", "eval_steps": 2, "eval_on_start": True}
     args = training_arguments(
-        folder, max_steps=4, save_steps=2, load_best_model_at_end=True, **evaluation
+        tmp_path, max_steps=4, save_steps=2, load_best_model_at_end=True, **evaluation
     )
     data = {"train_dataset": w.examples(), "eval_dataset": w.examples()[:4]}
     trainer = Trainer(model_init=model_init, args=args, **data)
     trainer.train()
     expected = w.flat(trainer.model.parameters())
-    trainer.train(str(folder / "checkpoint-2"))
+    trainer.train(str(tmp_path / "checkpoint-2"))
     assert torch.equal(w.flat(trainer.model.parameters()), expected)
-
-
-def test_tied_model_with_evaluation(launch):
-    launch(tied_model_with_evaluation)
 
 
 def save_on_two_ranks(folder):
@@ -136,13 +125,10 @@ def test_one_process_keeps_adamw(launch, tmp_path, device_type):
     assert process.exitcode == 0
 
 
-def cpu_ranks_without_use_cpu(folder):
+@pytest.mark.gloo_only("it is about ranks without a GPU")
+@on_ranks(2)
+def test_cpu_ranks_without_use_cpu(tmp_path):
     del os.environ["ACCELERATE_USE_CPU"]
-    arguments = transformers.TrainingArguments(str(folder), report_to="none")
+    arguments = transformers.TrainingArguments(str(tmp_path), report_to="none")
     with pytest.raises(ValueError, match=r"2 ranks but .*use_cpu=True"):
         Trainer(torch.nn.Linear(1, 1), arguments, scape={})
-
-
-@pytest.mark.gloo_only("it is about ranks without a GPU")
-def test_cpu_ranks_without_use_cpu(launch):
-    launch(cpu_ranks_without_use_cpu)

@@ -1,13 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """Megatron is imported once, and every test forks its ranks as tests/pytorch does."""
 
-import gc
 import os
 import sys
 from pathlib import Path
 
 os.environ.update(GLOO_SOCKET_IFNAME="lo", OMP_NUM_THREADS="1")
-os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # else gloo spins on shared cores
 sys.path.append(str(Path(__file__).parents[1] / "pytorch"))
 
 import on_cpu  # noqa: E402  # before torch, which reads its TORCH_COMPILE_DISABLE
@@ -37,6 +35,5 @@ def on_own_device(function, *args):
 
 @pytest.fixture
 def ranks(tmp_path, device_type):
-    gc.freeze()  # or every collection on a rank would visit and copy Megatron's objects
     run = Ranks(tmp_path, device_type)
     return lambda count, function, *args: run(count, on_own_device, function, *args)

@@ -3,6 +3,7 @@
 
 import pytest
 import torch
+from forking import on_ranks
 from megatron.core import parallel_state
 from megatron.core.dist_checkpointing.strategies.fully_parallel import (
     FullyParallelLoadStrategyWrapper,
@@ -17,25 +18,24 @@ GATED = {"gated_linear_unit": True, "activation_func": torch.nn.functional.silu}
 BOTH = {"save_adamw_state": True}
 
 
-def switch(folder, layout, options):
-    start(**layout)
-    dense = Run(**options).train(3).save(folder / "adam").train(3)
-    ours = Run({**EXACT, **BOTH}, seed=1, **options).load(folder / "adam").train(3)
-    assert ours.distance(dense) < 1e-5
-    ours.save(folder / "both")
-    back = Run(seed=2, **options).load(folder / "both").train(3)
-    assert back.distance(dense.train(3)) < 1e-5
-    assert Run(EXACT, seed=3, **options).load(folder / "both").train(3).distance(ours.train(3)) == 0
-
-
 @long
 @pytest.mark.parametrize(
     ("layout", "options"),
     [({"tp": 2}, GATED), ({"pp": 2, "ep": 2}, {**EXPERTS, "moe_layer_freq": [0, 1]})],
     ids=["tp", "stages and experts"],
 )
-def test_a_run_switches_from_adam_and_back(ranks, tmp_path, layout, options):
-    ranks(4, switch, tmp_path, layout, options)
+@on_ranks(4)
+def test_a_run_switches_from_adam_and_back(tmp_path, layout, options):
+    start(**layout)
+    dense = Run(**options).train(3).save(tmp_path / "adam").train(3)
+    ours = Run({**EXACT, **BOTH}, seed=1, **options).load(tmp_path / "adam").train(3)
+    assert ours.distance(dense) < 1e-5
+    ours.save(tmp_path / "both")
+    back = Run(seed=2, **options).load(tmp_path / "both").train(3)
+    assert back.distance(dense.train(3)) < 1e-5
+    assert (
+        Run(EXACT, seed=3, **options).load(tmp_path / "both").train(3).distance(ours.train(3)) == 0
+    )
 
 
 def adams_state(run):
@@ -45,28 +45,25 @@ def adams_state(run):
     return [(state[p]["exp_avg"], state[p]["exp_avg_sq"], state[p]["step"], p) for p in masters]
 
 
-def sixteen_bits(folder):
+@on_ranks(2)
+def test_master_weights_and_the_distributed_optimizer_carry_over(tmp_path):
     start()
-    dense = Run(bf16=True).train(3).save(folder / "adam")
-    Run({**SPARSE, **BOTH}, bf16=True, seed=1).load(folder / "adam").save(folder / "both")
-    back = Run(bf16=True, seed=2).load(folder / "both")
+    dense = Run(bf16=True).train(3).save(tmp_path / "adam")
+    Run({**SPARSE, **BOTH}, bf16=True, seed=1).load(tmp_path / "adam").save(tmp_path / "both")
+    back = Run(bf16=True, seed=2).load(tmp_path / "both")
     torch.testing.assert_close(adams_state(back), adams_state(dense), rtol=0, atol=0)
 
     sharded = {"use_distributed_optimizer": True}
     for kind in ("fully_reshardable", "dp_reshardable"):
         Run(bf16=True, ddp=sharded, adam=sharded).train(3).save(
-            folder / kind, distrib_optim_sharding_type=kind
+            tmp_path / kind, distrib_optim_sharding_type=kind
         )
     ours = Run({**SPARSE, **BOTH}, bf16=True, seed=1)
     with pytest.raises(ValueError, match="fully_reshardable"):
-        ours.load(folder / "dp_reshardable")
-    ours.load(folder / "fully_reshardable").save(folder / "converted")
-    back = Run(bf16=True, seed=2).load(folder / "converted")
+        ours.load(tmp_path / "dp_reshardable")
+    ours.load(tmp_path / "fully_reshardable").save(tmp_path / "converted")
+    back = Run(bf16=True, seed=2).load(tmp_path / "converted")
     torch.testing.assert_close(adams_state(back), adams_state(dense))
-
-
-def test_master_weights_and_the_distributed_optimizer_carry_over(ranks, tmp_path):
-    ranks(2, sixteen_bits, tmp_path)
 
 
 def lengths():

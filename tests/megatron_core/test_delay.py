@@ -8,6 +8,7 @@ import machine
 import on_cpu
 import pytest
 import torch.distributed as dist
+from forking import on_ranks
 from megatron.core.dist_checkpointing import load_tensors_metadata
 from scape.integrations.megatron import get_megatron_optimizer
 from small_gpt import EXPERTS, OVERLAP, Run, start
@@ -41,21 +42,24 @@ def test_restarts_with_and_without_the_delay(ranks, tmp_path):
     ranks(2, restarts, tmp_path, {}, {"ddp": OVERLAP, "bf16": True})
 
 
-def damp(folder):
+@pytest.mark.gloo_only("tests/pytorch has damping on GPUs")
+@on_ranks(4)
+def test_damping_is_switched_on_and_resumes(tmp_path):
     start(tp=2)
     make, damped = partial(Run, ddp=OVERLAP, bf16=True), {"damping": 8, "delay": 1}
-    make(PLAIN).train(1).save(folder / "plain")
-    run = make(damped).load(folder / "plain").save(folder / "idle").train(3).save(folder / "busy")
-    assert shapes(folder / "idle") == shapes(folder / "busy")
-    resumed = make({"delay": 1}).load(folder / "busy")  # damps by default
+    make(PLAIN).train(1).save(tmp_path / "plain")
+    run = (
+        make(damped)
+        .load(tmp_path / "plain")
+        .save(tmp_path / "idle")
+        .train(3)
+        .save(tmp_path / "busy")
+    )
+    assert shapes(tmp_path / "idle") == shapes(tmp_path / "busy")
+    resumed = make({"delay": 1}).load(tmp_path / "busy")  # damps by default
     for each in run, resumed:
         each.train(2).optimizer.deliver()
     assert resumed.distance(run) == 0 and run.copies_are_equal()
-
-
-@pytest.mark.gloo_only("tests/pytorch has damping on GPUs")
-def test_damping_is_switched_on_and_resumes(ranks, tmp_path):
-    ranks(4, damp, tmp_path)
 
 
 def load_alone(folder):

@@ -5,22 +5,20 @@ from types import SimpleNamespace
 
 import machine
 import on_cpu
+from forking import on_ranks
 from megatron.core import ModelParallelConfig, Timers
 from reference import no_warning, one_warning
 from scape.integrations.megatron._device_waits import device_waits
 from small_gpt import Run, start
 
 
-def timed():
+@on_ranks(1)
+def test_timers_that_are_set_after_the_optimizer_get_one_warning():
     start()
     run = Run({"damping": 8, "delay": 1})
     run.config.timers = Timers(1, "max")
     with one_warning("--timing-log-level", "delay=1") if machine.on_gpu() else no_warning():
         run.train(2).optimizer.deliver()
-
-
-def test_timers_that_are_set_after_the_optimizer_get_one_warning(ranks):
-    ranks(1, timed)
 
 
 def test_each_setting_is_named():

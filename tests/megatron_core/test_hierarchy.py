@@ -6,6 +6,7 @@ import copy
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from megatron.core.transformer.dot_product_attention import DotProductAttention
 from small_gpt import EXACT, EXPERTS, OVERLAP, SPARSE, Run, start
 from socket_bytes import sent_to
@@ -98,7 +99,9 @@ def test_a_feature_matches_adam_overlaps_and_resumes(ranks, tmp_path, name):
     print({"difference": ranks(count, feature, tmp_path, *arguments)[0]})
 
 
-def sixteen_bits():
+@slow
+@on_ranks(4)
+def test_a_node_sums_float32_gradients_of_bfloat16_weights_in_float32():
     start()
     run = Run({**EXACT, **nodes()}, ddp=OVERLAP, bf16=True, adam={"clip_grad": 0.0}, num_layers=1)
     run.backward()
@@ -110,8 +113,3 @@ def sixteen_bits():
     for p, mean in zip(run.parameters(), means):  # bfloat16 would keep only 8 bits
         torch.testing.assert_close(moments[p]["exp_avg"], 0.1 * mean.cpu(), rtol=1e-5, atol=1e-8)
     assert run.train(1).copies_are_equal()
-
-
-@slow
-def test_a_node_sums_float32_gradients_of_bfloat16_weights_in_float32(ranks):
-    ranks(4, sixteen_bits)

@@ -8,6 +8,7 @@ import weakref
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from megatron.core import parallel_state
 from megatron.core import rerun_state_machine as reruns
 from megatron.core.distributed import DistributedDataParallel
@@ -170,7 +171,8 @@ def test_calls_between_the_backward_pass_and_the_step(ranks):
     ranks(2, in_turn, sent_gradients_stay, edits_by_hand, edits_without_the_overlap, steps_in_parts)
 
 
-def queries():
+@on_ranks(2)
+def test_queries_cover_the_experts():
     start(ep=2)
     run = Run(SPARSE, bf16=True, **EXPERTS)
     optimizer = run.optimizer
@@ -195,11 +197,8 @@ def queries():
     assert all(map(torch.equal, before, run.parameters())) and run.train(1).taken
 
 
-def test_queries_cover_the_experts(ranks):
-    ranks(2, queries)
-
-
-def repeated_passes(folder):
+@on_ranks(2)
+def test_megatron_can_repeat_a_pass_despite_the_overlap(tmp_path):
     start()
     twin = Run(SPARSE).train(4)
     reruns.initialize_rerun_state_machine(mode=reruns.RerunMode.VALIDATE_RESULTS)
@@ -227,9 +226,9 @@ def repeated_passes(folder):
     machine.set_mode(reruns.RerunMode.VALIDATE_RESULTS)
     saves_and_exits = True, True, reruns.EXIT_CODE_RESUME_TO_DISAMBIGUATE
     assert passes(rejected=True, fatal=True) == (2, False, saves_and_exits)
-    run.save(folder / "saved")
+    run.save(tmp_path / "saved")
     reruns.destroy_rerun_state_machine()
-    assert Run(SPARSE, seed=1).load(folder / "saved").train(1).distance(twin) == 0
+    assert Run(SPARSE, seed=1).load(tmp_path / "saved").train(1).distance(twin) == 0
 
     run = Run(SPARSE, ddp=OVERLAP)
     run.config.moe_expert_rank_capacity_factor = 1.0  # its dispatchers need Transformer Engine
@@ -238,7 +237,3 @@ def repeated_passes(folder):
         warnings.filterwarnings("always", "scape")
         assert run.train(3).distance(twin) == 0
     assert ["moe_expert_rank_capacity_factor" in str(w.message) for w in caught] == [True]
-
-
-def test_megatron_can_repeat_a_pass_despite_the_overlap(ranks, tmp_path):
-    ranks(2, repeated_passes, tmp_path)

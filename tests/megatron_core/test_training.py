@@ -5,6 +5,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from megatron.core import parallel_state
 from small_gpt import EXACT, EXPERTS, OVERLAP, SPARSE, Run, largest, start
 from socket_bytes import sent_to
@@ -58,7 +59,10 @@ def test_accuracy_bytes_copies_and_resume(ranks, tmp_path, count, layout, steps)
     assert figures["difference"] < 1e-5 and 0.01 < figures["bytes"] <= 0.03
 
 
-def overlapped_steps():
+@pytest.mark.core
+@pytest.mark.gpu_only
+@on_ranks(2)
+def test_the_overlap_matches_adam_and_changes_no_bit():
     start()
     model = {"num_layers": 1}
     dense, exact = Run(ddp=OVERLAP, **model).train(3), Run(EXACT, ddp=OVERLAP, **model).train(3)
@@ -68,12 +72,6 @@ def overlapped_steps():
     overlapped.backward()
     assert overlapped.optimizer.optimizer._replica.in_step
     assert overlapped.step().distance(plain) == 0 and overlapped.copies_are_equal()
-
-
-@pytest.mark.core
-@pytest.mark.gpu_only
-def test_the_overlap_matches_adam_and_changes_no_bit(ranks):
-    ranks(2, overlapped_steps)
 
 
 def feature(folder, layout, options):
@@ -138,7 +136,9 @@ def test_a_split_model_matches_dense_and_resumes_without_the_overlap(ranks, tmp_
     ranks(count, briefly, tmp_path, layout, options)
 
 
-def sixteen_bits(folder):
+@slow
+@on_ranks(2)
+def test_bfloat16_reads_float32_gradients(tmp_path):
     start()
     run = Run(EXACT, bf16=True, adam={"clip_grad": 0.0})
     run.backward()
@@ -154,16 +154,14 @@ def sixteen_bits(folder):
     dense, exact = Run(bf16=True).train(8), Run(EXACT, bf16=True).train(8)
     assert exact.loss == pytest.approx(dense.loss, abs=0.01)
     options = {**SPARSE, "residual_dtype": "bfloat16", "optimizer_class": scape.SparseAdamS}
-    sparse = Run(options, bf16=True).train(7).save(folder / "saved").train(2)
-    assert Run(options, bf16=True, seed=1).load(folder / "saved").train(2).distance(sparse) == 0
+    sparse = Run(options, bf16=True).train(7).save(tmp_path / "saved").train(2)
+    assert Run(options, bf16=True, seed=1).load(tmp_path / "saved").train(2).distance(sparse) == 0
 
 
 @slow
-def test_bfloat16_reads_float32_gradients(ranks, tmp_path):
-    ranks(2, sixteen_bits, tmp_path)
-
-
-def not_finite():
+@long
+@on_ranks(4)
+def test_a_nan_in_one_expert_skips_the_step_everywhere():
     start(ep=2)
     run, twin = (Run(SPARSE, **EXPERTS).train(5) for _ in range(2))
     run.backward()
@@ -174,13 +172,9 @@ def not_finite():
     assert run.train(2).taken and run.copies_are_equal()
 
 
-@slow
-@long
-def test_a_nan_in_one_expert_skips_the_step_everywhere(ranks):
-    ranks(4, not_finite)
-
-
-def refusals():
+@pytest.mark.gloo_only("the settings do not depend on the device")
+@on_ranks(2)
+def test_unsupported_settings_are_refused():
     start()
     for options, message in [
         ({"adam": {"use_distributed_optimizer": True}}, "use_distributed_optimizer is True and"),
@@ -197,12 +191,10 @@ def refusals():
             Run(**{"scape": SPARSE, **options})
 
 
-@pytest.mark.gloo_only("the settings do not depend on the device")
-def test_unsupported_settings_are_refused(ranks):
-    ranks(2, refusals)
-
-
-def flushes():
+@slow
+@pytest.mark.gloo_only("tests/pytorch has flush() on GPUs")
+@on_ranks(4)
+def test_flush_includes_the_experts_and_ignores_main_grad():
     start(ep=2)
     run, twin = (Run(SPARSE, **EXPERTS).train(5) for _ in range(2))
     for p in twin.parameters():
@@ -211,9 +203,3 @@ def flushes():
         each.optimizer.optimizer.flush()
     assert run.optimizer.experts.report()["density"] == 1 and run.distance(twin) == 0
     assert run.train(2).taken and run.copies_are_equal()
-
-
-@slow
-@pytest.mark.gloo_only("tests/pytorch has flush() on GPUs")
-def test_flush_includes_the_experts_and_ignores_main_grad(ranks):
-    ranks(4, flushes)

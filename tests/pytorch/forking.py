@@ -3,13 +3,17 @@
 
 A test that uses the fixture `ranks` or `device_type` has a case `cpu`, over gloo, and a case
 `cuda`, over NCCL with one GPU per rank, or with all ranks on the only GPU. The marks `gloo_only`
-and `gpu_only` leave one out.
+and `gpu_only` leave one out. A test whose whole body runs on the ranks uses `on_ranks`.
 Each suite's conftest.py imports the fixtures and hooks from here.
 """
 
 from __future__ import annotations
 
+import contextlib
 import datetime
+import functools
+import gc
+import inspect
 import io
 import multiprocessing
 import os
@@ -39,6 +43,10 @@ torch.set_num_threads(1)  # no threads yet, so that forking is safe
 # torch replaces its thread pool at the first use after a fork, without a lock. Autograd's threads
 # start together, and one that finds no pool aborts the process.
 os.register_at_fork(after_in_child=lambda: torch.set_num_threads(1))
+# gloo's thread spins while a thread that it has preempted holds a lock. Under this policy, a thread
+# that wakes up preempts no other. Some containers refuse it.
+with contextlib.suppress(OSError):
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 class Failure(str):
@@ -131,6 +139,7 @@ class Ranks:
             sys.stdout.flush()
             sender.send_bytes(data.getvalue())
 
+        gc.freeze()  # or every collection would visit, and so copy, all of pytest's objects
         try:
             os.environ.update(self.environment(rank))
             if shares := self._shares_over_nccl():
@@ -158,6 +167,22 @@ class Ranks:
 @pytest.fixture
 def ranks(tmp_path: Path, device_type: str) -> Ranks:
     return Ranks(tmp_path, device_type)
+
+
+def on_ranks(count: int) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Runs a test's body on `count` ranks, through the suite's fixture `ranks`."""
+
+    def decorate(body: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(body)
+        def test(ranks: Ranks, **arguments: Any) -> None:
+            ranks(count, functools.partial(body, **arguments))
+
+        names = "ranks", *inspect.signature(body).parameters
+        parameters = [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in names]
+        test.__signature__ = inspect.Signature(parameters)  # pytest reads the fixtures from it
+        return test
+
+    return decorate
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from recipes import announcements, settings
 from reference import equal_on_all_ranks, flat, loss, mlp, ours, train
 from regrouping import Member, everyone
@@ -42,7 +43,9 @@ def densities_of(model, optimizer, steps):
     return densities
 
 
-def replays(options):
+@pytest.mark.parametrize("options", [{}, {"overlap_backward": True}], ids=str)
+@on_ranks(2)
+def test_the_reported_densities_repeat_a_run_with_a_skipped_step_and_a_restart(options):
     model, other, twin = mlp(), mlp(), mlp()
     first, resumed = ours(model, ADAPTIVE, **options), ours(other, {}, **options)
     with simulated_link():
@@ -58,11 +61,6 @@ def replays(options):
     assert densities_of(twin, repeated, range(19)) == densities
     repeated.deliver()
     assert torch.equal(flat(twin), flat(other)) and equal_on_all_ranks(twin)
-
-
-@pytest.mark.parametrize("options", [{}, {"overlap_backward": True}], ids=str)
-def test_the_reported_densities_repeat_a_run_with_a_skipped_step_and_a_restart(ranks, options):
-    ranks(2, replays, options)
 
 
 def on_real_times(options, has_follower):
@@ -98,7 +96,8 @@ def test_all_ranks_choose_from_the_same_times(ranks, count, options, has_followe
     ranks(count, on_real_times, options, has_follower)
 
 
-def regroups():
+@on_ranks(3)
+def test_a_newcomer_follows_the_link_with_the_others():
     member = Member(ADAPTIVE)
     with simulated_link():
         for replicas, steps in ([0, 1], 9), ([0, 1, 2], 8):
@@ -109,11 +108,9 @@ def regroups():
     assert equal_on_all_ranks(member.model)
 
 
-def test_a_newcomer_follows_the_link_with_the_others(ranks):
-    ranks(3, regroups)
-
-
-def options_and_advice():
+@on_host
+@on_ranks(1)
+def test_the_recipe_its_obstacles_and_the_advice_to_use_it():
     shown = settings(ours(mlp(), {"recipe": "adaptive"}))
     assert (shown["least_density"], shown["density"], shown["delay"]) == (0.046875, 0.25, 1)
     for obstacle in {"density": 1}, {"lag": 2}, {"damping": 0, "ramp_steps": 0}:
@@ -136,8 +133,3 @@ def options_and_advice():
             optimizer._training.advise_adaptive()
     optimizer.deliver()
     assert ['recipe="adaptive"' in line for line in lines] == [False, False, True]
-
-
-@on_host
-def test_the_recipe_its_obstacles_and_the_advice_to_use_it(ranks):
-    ranks(1, options_and_advice)

@@ -7,10 +7,11 @@ import machine
 import pytest
 import scape
 import torch
-from conftest import Ranks
+from forking import on_ranks
 
 
-def select_blocks() -> None:
+@on_ranks(2)
+def test_a_step_changes_whole_blocks():
     weight = torch.nn.Parameter(torch.zeros(64, 160, device=machine.device()))
     with pytest.raises(ValueError, match="block_length is 4, expected 1, 8 or 16"):
         scape.SparseAdamW([weight], ramp_steps=0, block_length=4)
@@ -22,7 +23,3 @@ def select_blocks() -> None:
         changed = (weight != before).view(-1, length).sum(1)
         assert changed.unique().tolist() == [0, length]
         assert changed.sum() == weight.numel() // 10
-
-
-def test_a_step_changes_whole_blocks(ranks: Ranks) -> None:
-    ranks(2, select_blocks)

@@ -7,6 +7,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import equal_on_all_ranks, flat, ours, theirs, train
 from torch import nn
 
@@ -62,7 +63,9 @@ def test_every_group_keeps_up_with_adamw_at_a_third_of_its_rate(ranks, more):
     ranks(2, keep_up, {**RECOMMENDED, **more})
 
 
-def resume():
+@on_host
+@on_ranks(2)
+def test_a_resume_within_a_window_is_bitwise():
     model, options = layers(2), {**RECOMMENDED, **OVERLAP, "lr": 1e-3}
     optimizer = ours(model, options)
     train(model, optimizer, 40, loss)
@@ -76,12 +79,9 @@ def resume():
     assert torch.equal(flat(model), flat(twin))
 
 
-@on_host
-def test_a_resume_within_a_window_is_bitwise(ranks):
-    ranks(2, resume)
-
-
-def on_both_devices():
+@pytest.mark.gpu_only
+@on_ranks(1)
+def test_a_device_boosts_as_the_host_does():
     results = []
     for device, group in (machine.device(), None), ("cpu", dist.new_group(backend="gloo")):
         torch.manual_seed(0)
@@ -93,8 +93,3 @@ def on_both_devices():
         optimizer.deliver()
         results.append(flat(model).cpu())
     torch.testing.assert_close(*results, rtol=0, atol=0)
-
-
-@pytest.mark.gpu_only
-def test_a_device_boosts_as_the_host_does(ranks):
-    ranks(1, on_both_devices)

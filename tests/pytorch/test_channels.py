@@ -11,6 +11,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from scape._comm import channels, standalone, topology
 from scape._comm.communicator import Communicator
 
@@ -80,15 +81,12 @@ def test_all_ranks_follow_the_longest_round_trip(
     channels.advise(group, options, choice.machines)
 
 
-def ping_stores():
+@pytest.mark.gloo_only("it needs no device")
+@on_ranks(1)
+def test_only_a_store_with_a_server_shows_the_latency():
     server = dist.TCPStore("127.0.0.1", 0, is_master=True)
     assert 0 < channels._ping(dist.PrefixStore("a", server)) < math.inf
     assert channels._ping(dist.HashStore()) == math.inf
-
-
-@pytest.mark.gloo_only("it needs no device")
-def test_only_a_store_with_a_server_shows_the_latency(ranks):
-    ranks(1, ping_stores)
 
 
 @pytest.mark.filterwarnings("error")
@@ -106,10 +104,12 @@ def test_a_borrowed_group_gets_advice_once(monkeypatch):
     channels.advise(None, options, machines)
 
 
-def groups_of_optimizers(folder):
+@pytest.mark.gpu_only
+@on_ranks(2)
+def test_the_channels_of_an_optimizers_groups_follow_its_delay(tmp_path):
     """Notes what each new NCCL group is chosen for, as if it had many ranks."""
     rank, device, delayed = dist.get_rank(), machine.device(), []
-    alone = standalone.connect(dist.FileStore(str(folder / "store")), rank, 2, device, TIMEOUT)
+    alone = standalone.connect(dist.FileStore(str(tmp_path / "store")), rank, 2, device, TIMEOUT)
     channels.are_chosen = lambda size: True
     channels.choose = lambda *arguments: delayed.append(arguments[5])
     weights = [torch.nn.Parameter(torch.ones(8, 8, device=device))]
@@ -119,11 +119,6 @@ def groups_of_optimizers(folder):
             gc.collect()  # The next optimizer could now reuse the groups.
             assert delayed == expected
             delayed.clear()
-
-
-@pytest.mark.gpu_only
-def test_the_channels_of_an_optimizers_groups_follow_its_delay(ranks, tmp_path):
-    ranks(2, groups_of_optimizers, tmp_path)
 
 
 def own_groups(folder):

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 import scape
 import torch
+from forking import on_ranks
 from scape._check import (
     advice,
     arguments,
@@ -169,7 +170,9 @@ def test_a_large_model_needs_little_more_memory_in_the_warm_up():
     assert [warm_up_bytes(n) for n in (1e6, 5e8, 8e9)] == [1e6, 2**28, 2e9]
 
 
-def construct():
+@pytest.mark.gloo_only("it tests a text")
+@on_ranks(2)
+def test_the_recommended_call_runs():
     for choice, residual in zip((RECIPE, ADAPTIVE, SLOW_LINKS), (*RESIDUALS[:2], RESIDUALS[3])):
         names = {"scape": scape, "model": torch.nn.Linear(64, 64), "lr": 1e-3, "betas": (0.9, 0.99)}
         call = advice._call(choice, 2, residual)
@@ -180,11 +183,6 @@ def construct():
         assert options.delay == 1 and options.ramp_steps > 0
         dtype = getattr(torch, options.residual_dtype)
         assert (dtype, options.offload_residual, options.overlap_backward) == residual
-
-
-@pytest.mark.gloo_only("it tests a text")
-def test_the_recommended_call_runs(ranks):
-    ranks(2, construct)
 
 
 @pytest.mark.parametrize("count", [2, 5, 8])

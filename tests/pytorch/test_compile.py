@@ -12,6 +12,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from functorch.compile import make_boxed_func, nop
 from reference import CLOSE, batch, gap, loss, no_warning, one_warning, ours, theirs, train
 from torch import nn
@@ -127,15 +128,12 @@ def compiled_function():
     expect(LAYERS, backend, model, ours(model, **OVERLAP), compiled_loss(model, backend))
 
 
-def kept():
+@on_ranks(2)
+def test_the_overlap_is_kept():
     with no_warning():
         like_compiled_ddp()
         compiled_first("absent", fullgraph=True)
         compiled_function()
-
-
-def test_the_overlap_is_kept(ranks):
-    ranks(2, kept)
 
 
 class Checkpointed(Net):
@@ -165,7 +163,9 @@ def beside_another_optimizer():
     assert backend.turns(torch.compile(model, backend=backend), optimizer) == LAYERS
 
 
-def kept_in_more_ways():
+@pytest.mark.slow
+@on_ranks(1)
+def test_the_overlap_is_kept_in_more_ways():
     with no_warning():
         compiled_first("wrapper")
         compiled_first("inner", dynamic=True)
@@ -174,12 +174,8 @@ def kept_in_more_ways():
         beside_another_optimizer()
 
 
-@pytest.mark.slow
-def test_the_overlap_is_kept_in_more_ways(ranks):
-    ranks(1, kept_in_more_ways)
-
-
-def unused_last_piece():
+@on_ranks(1)
+def test_a_piece_may_be_left_out_of_the_backward_pass():
     """Each backward graph is compiled with its own piece's list of buffers to overwrite."""
     recorded, seen = [], []
 
@@ -206,10 +202,6 @@ def unused_last_piece():
     function = torch.compile(both_heads, backend=backend)
     train(model, ours(model, **OVERLAP), 1, lambda _, step: function(batch(step))[0])
     assert len(recorded) == LAYERS and seen == [True] * (LAYERS - 1)
-
-
-def test_a_piece_may_be_left_out_of_the_backward_pass(ranks):
-    ranks(1, unused_last_piece)
 
 
 def has_run_compiled():
@@ -247,27 +239,21 @@ def cut_fails():
         expect(1, backend, torch.compile(model, backend=fragile), ours(model, **OVERLAP))
 
 
-def lost():
+@on_ranks(1)
+def test_a_lost_overlap_gets_one_warning():
     has_run_compiled()
     switched_off_and_compiled_late()
     cut_fails()
 
 
-def test_a_lost_overlap_gets_one_warning(ranks):
-    ranks(1, lost)
-
-
-def without_private_names():
+@pytest.mark.gloo_only("no tensor is involved")
+@on_ranks(1)
+def test_a_torch_without_the_private_names_gets_the_warning():
     backend, model = Backend(), Net()
     with patch.dict(sys.modules, {DDPOptimizer.__module__: None}):
         optimizer = ours(model, **OVERLAP)
     with one_warning(LOST, f"cannot cut the graphs of torch {torch.__version__}"):
         expect(1, backend, torch.compile(model, backend=backend), optimizer)
-
-
-@pytest.mark.gloo_only("no tensor is involved")
-def test_a_torch_without_the_private_names_gets_the_warning(ranks):
-    ranks(1, without_private_names)
 
 
 def graphs_of(model):
@@ -311,18 +297,17 @@ def left_whole():
     assert graphs_of(model) == 1
 
 
-def left_alone():
+@on_ranks(1)
+def test_other_graphs_are_left_alone():
     with no_warning():
         block_by_block()
         one_large_tensor()
         left_whole()
 
 
-def test_other_graphs_are_left_alone(ranks):
-    ranks(1, left_alone)
-
-
-def distributed_tensors():
+@pytest.mark.slow
+@on_ranks(1)
+def test_a_model_of_dtensors_is_left_alone():
     from torch.distributed.tensor import distribute_module
 
     mesh = init_device_mesh(machine.device().type, (dist.get_world_size(),))
@@ -332,8 +317,3 @@ def distributed_tensors():
     with no_warning():
         train(model, ours(model, **OVERLAP), 2, lambda *_: wrapper(x).to_local().sum())
     assert backend.graphs == 1
-
-
-@pytest.mark.slow
-def test_a_model_of_dtensors_is_left_alone(ranks):
-    ranks(1, distributed_tensors)

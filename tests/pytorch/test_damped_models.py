@@ -12,6 +12,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import DENSE, equal_on_all_ranks, gap, mlp, no_warning, one_warning, ours, train
 from scape._model.parameters import trained
 from torch import nn
@@ -155,7 +156,10 @@ def small_adapters_train(way):
         assert loss(fit(way, model, loss, 60, lr=0.03, damping=8)) < 0.3 * loss(model)
 
 
-def every_kind(way):
+@on_host
+@pytest.mark.parametrize("way", ["plain", "overlap", "fsdp"])
+@on_ranks(2)
+def test_each_kind_of_model(way):
     for kind in (
         unused_weights_only_decay,
         each_expert_has_its_own_sharp_direction,
@@ -168,12 +172,8 @@ def every_kind(way):
 
 
 @on_host
-@pytest.mark.parametrize("way", ["plain", "overlap", "fsdp"])
-def test_each_kind_of_model(ranks, way):
-    ranks(2, every_kind, way)
-
-
-def defaults():
+@on_ranks(2)
+def test_the_default_damps_and_warms_up_unless_everything_is_sent():
     def after(make=mlp, **options):
         train(model := make(), ours(model, options), 4)
         return model
@@ -189,11 +189,9 @@ def defaults():
 
 
 @on_host
-def test_the_default_damps_and_warms_up_unless_everything_is_sent(ranks):
-    ranks(2, defaults)
-
-
-def switch(options):
+@pytest.mark.parametrize("options", [{}, OVERLAP])
+@on_ranks(2)
+def test_a_group_switches_damping_off(options):
     """All gradients share one direction, along which a damped matrix moves at half the pace."""
     torch.manual_seed(0)
     model = nn.ParameterList([*torch.zeros(3, 16, 16)])
@@ -217,13 +215,8 @@ def switch(options):
     optimizer.deliver()
 
 
-@on_host
-@pytest.mark.parametrize("options", [{}, OVERLAP])
-def test_a_group_switches_damping_off(ranks, options):
-    ranks(2, switch, options)
-
-
-def pause():
+@on_ranks(2)
+def test_a_matrix_decays_only_in_steps_with_a_gradient():
     model = nn.ParameterList(torch.ones(8, 8) for _ in range(2)).to(machine.device())
     optimizer = ours(model, {"damping": 8, "delay": 1})
     train(model, optimizer, 3, lambda net, step: sum(0 * p.sum() for p in net[: 1 + step % 2]))
@@ -231,11 +224,9 @@ def pause():
     assert [p.max().item() for p in model] == pytest.approx([0.999**3, 0.999])
 
 
-def test_a_matrix_decays_only_in_steps_with_a_gradient(ranks):
-    ranks(2, pause)
-
-
-def resume_released_run():
+@on_host
+@on_ranks(2)
+def test_a_run_of_0_5_goes_on_where_its_matrices_have_changed():
     run, folder = runpy.run_path(str(FIXTURES / "generate_damped.py")), FIXTURES / "6083d4c/pytorch"
     saved = torch.load(folder / "damped.pt", weights_only=True)
     expected = torch.load(folder / "losses.pt", weights_only=True)
@@ -246,8 +237,3 @@ def resume_released_run():
     losses = run["losses"](model, optimizer, range(first, first + len(expected)))
     optimizer.deliver()
     assert (losses - expected).max() < 0.005 and losses[-1] < losses[0]
-
-
-@on_host
-def test_a_run_of_0_5_goes_on_where_its_matrices_have_changed(ranks):
-    ranks(2, resume_released_run)

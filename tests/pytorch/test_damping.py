@@ -9,6 +9,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import (
     DENSE,
     equal_on_all_ranks,
@@ -34,15 +35,12 @@ DAMPED = {"damping": 4, "ramp_steps": None, "wire": "float4"}
 RECIPE = {**DAMPED, "delay": 1}
 
 
-def refuse():
+@on_host
+@on_ranks(2)
+def test_bad_values():
     for value in True, 8.0, None, -1, 33, 4 + dist.get_rank():
         with pytest.raises(ValueError, match="damping is "):
             ours(mlp(), damping=value)
-
-
-@on_host
-def test_bad_values(ranks):
-    ranks(2, refuse)
 
 
 def sharp_share(damping, transposed):
@@ -59,13 +57,10 @@ def sharp_share(damping, transposed):
     return ((memory - before) @ direction).norm() / (memory - before).norm()
 
 
-def shrink():
-    assert sharp_share(4, False) == sharp_share(4, True) < 0.1 * sharp_share(0, False)
-
-
 @on_host
-def test_a_sharp_direction_is_shrunk(ranks):
-    ranks(2, shrink)
+@on_ranks(2)
+def test_a_sharp_direction_is_shrunk():
+    assert sharp_share(4, False) == sharp_share(4, True) < 0.1 * sharp_share(0, False)
 
 
 def same_as_on_the_host(short_bytes, options):
@@ -86,16 +81,13 @@ def same_as_on_the_host(short_bytes, options):
     return stagings
 
 
-def on_each_route():
+@pytest.mark.gpu_only
+@pytest.mark.parametrize("nccl", ["any", pytest.param("nvidia", marks=pytest.mark.nvidia)])
+@on_ranks(3)
+def test_bases_travel_beside_masks_and_changes(nccl):
     same_as_on_the_host(routes.SHORT_BYTES, {**DAMPED, **OVERLAP})
     same_as_on_the_host(0, {**DAMPED, **OVERLAP})
     assert len(same_as_on_the_host(0, RECIPE)) == 2  # for the changes and the bases, both reused
-
-
-@pytest.mark.gpu_only
-@pytest.mark.parametrize("nccl", ["any", pytest.param("nvidia", marks=pytest.mark.nvidia)])
-def test_bases_travel_beside_masks_and_changes(ranks, nccl):
-    ranks(3, on_each_route)
 
 
 def go_on(job):
@@ -124,17 +116,14 @@ def test_so_it_is_with_nodes(ranks, options):
     ranks(4, resume, {**options, **NODES})
 
 
-def freeze():
+@on_host
+@on_ranks(2)
+def test_frozen_matrices_keep_their_bits():
     job = Job(**DAMPED).train()
     frozen = [job.model[name].requires_grad_(False) for name in ("last", "half_conv")]
     before = flat(frozen)
     go_on(job)
     assert torch.equal(flat(frozen), before)
-
-
-@on_host
-def test_frozen_matrices_keep_their_bits(ranks):
-    ranks(2, freeze)
 
 
 def first_step_of_bases(optimizer):
@@ -182,7 +171,9 @@ def test_every_checkpoint_keeps_or_starts_the_bases(ranks, tmp_path):
     ranks(4, load, tmp_path, ["dcp", "consolidated"], NODES)
 
 
-def convert():
+@on_host
+@on_ranks(3)
+def test_other_formats_adamw_and_a_failed_state():
     job, other = Job(**RECIPE).train(), Job(**RECIPE, **LAST)
     other.optimizer.load_state_dict(job.whole_state())
     go_on(other)
@@ -207,11 +198,9 @@ def convert():
 
 
 @on_host
-def test_other_formats_adamw_and_a_failed_state(ranks):
-    ranks(3, convert)
-
-
-def split(kind):
+@pytest.mark.parametrize("kind", ["fsdp", "tp"])
+@on_ranks(4)
+def test_a_shard_is_a_matrix_of_its_own(kind):
     from torch.distributed.fsdp import fully_shard
 
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicas", "model"))
@@ -239,12 +228,8 @@ def split(kind):
 
 
 @on_host
-@pytest.mark.parametrize("kind", ["fsdp", "tp"])
-def test_a_shard_is_a_matrix_of_its_own(ranks, kind):
-    ranks(4, split, kind)
-
-
-def delay_early():
+@on_ranks(1)
+def test_an_early_delay_without_damping_warns_once():
     def warned(options, steps=2, state=None):
         optimizer = ours(model := mlp(), options, delay=1)
         if state:
@@ -258,8 +243,3 @@ def delay_early():
     assert "the delay begins in step 99 without damping" in text
     assert warned({"ramp_steps": 0}, state=late)[0] == []
     assert warned({"ramp_steps": 100})[0] == warned(DAMPED)[0] == []
-
-
-@on_host
-def test_an_early_delay_without_damping_warns_once(ranks):
-    ranks(1, delay_early)

@@ -9,6 +9,7 @@ import scape
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from forking import on_ranks
 from reference import (
     ADAM,
     CLOSE,
@@ -117,17 +118,14 @@ def split_tensors():
         optimizer.average_gradients(theirs(model[2]))
 
 
-def drift_before_a_save(folder):
+@on_ranks(2)
+def test_copies_that_have_drifted_since_the_last_audit_are_not_saved(tmp_path):
     run = TensorParallel().train(range(3))
-    checkpoints = scape.Checkpoints(folder, {"model": run.model, "optimizer": run.optimizer})
+    checkpoints = scape.Checkpoints(tmp_path, {"model": run.model, "optimizer": run.optimizer})
     run.model["shared"].data += run.part
     with pytest.raises(scape.CheckpointError, match="not saved.* different 'shared'"):
         checkpoints.save(3)
-    assert not [*folder.glob("run-*")]
-
-
-def test_copies_that_have_drifted_since_the_last_audit_are_not_saved(ranks, tmp_path):
-    ranks(2, drift_before_a_save, tmp_path)
+    assert not [*tmp_path.glob("run-*")]
 
 
 def tied_tensors():
@@ -228,7 +226,8 @@ def test_declared_parts_match_the_whole_model(ranks, case):
     ranks(4, case)
 
 
-def summed():
+@on_ranks(2)
+def test_gradients_can_be_summed():
     twin = mlp()
     train(twin, theirs(twin), 4, lambda *at: 2 * loss(*at), clip=0.05)
     for mode in MODES:
@@ -246,10 +245,6 @@ def summed():
     for factor in (0, -1, torch.nan, "sum"):
         with pytest.raises(ValueError, match="gradient_divide_factor is"):
             ours(mlp(), gradient_divide_factor=factor)
-
-
-def test_gradients_can_be_summed(ranks):
-    ranks(2, summed)
 
 
 def restart(folder, saves):

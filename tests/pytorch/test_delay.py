@@ -13,6 +13,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import (
     ADAM,
     SPARSE,
@@ -167,20 +168,17 @@ def fsdp2(**options):
     return model, optimizer
 
 
-def same_gradients(run):
+@pytest.mark.parametrize(
+    "run", [experts, *(pytest.param(run, marks=pytest.mark.slow) for run in (split, tied, fsdp2))]
+)
+@on_ranks(4)
+def test_a_split_model_is_only_late(run):
     for mode in MODES:
         with no_warning():
             (twin, plain), (model, optimizer) = run(**EARLY, **mode), run(**DELAYED, **mode)
         assert gap(model, twin) > 0 and optimizer.report()["step"] == 3
         optimizer.deliver()
         assert gap(model, twin) == 0 and optimizer.gradient_norm() == plain.gradient_norm()
-
-
-@pytest.mark.parametrize(
-    "run", [experts, *(pytest.param(run, marks=pytest.mark.slow) for run in (split, tied, fsdp2))]
-)
-def test_a_split_model_is_only_late(ranks, run):
-    ranks(4, same_gradients, run)
 
 
 def flushes():
@@ -302,7 +300,9 @@ def test_a_steady_step_waits_for_no_other_node(ranks, tmp_path, per_node):
     ranks(2 * per_node, ahead, tmp_path, per_node)
 
 
-def without_waiting():
+@pytest.mark.gpu_only
+@on_ranks(2)
+def test_a_steady_step_does_not_wait_for_the_device():
     for mode in MODES:
         model = mlp()
         optimizer = ours(model, DELAYED, **mode)
@@ -318,12 +318,8 @@ def without_waiting():
         assert not busy.query(), mode
 
 
-@pytest.mark.gpu_only
-def test_a_steady_step_does_not_wait_for_the_device(ranks):
-    ranks(2, without_waiting)
-
-
-def calls_of_a_script(folder):
+@on_ranks(2)
+def test_only_device_wide_calls_wait_for_the_step_in_flight(tmp_path):
     """Rank 1 holds back its step, so rank 0's stays in flight and a call that waits would hang."""
 
     def log_and_time():
@@ -347,22 +343,18 @@ def calls_of_a_script(folder):
     for step, waits in enumerate((torch.cuda.synchronize, empty_cache), 5):
         if dist.get_rank() == 1:
             log_and_time()
-            wait_for(folder / str(step))
+            wait_for(tmp_path / str(step))
             train(model, optimizer, [step])
             continue
         train(model, optimizer, [step])
         log_and_time()
         stream = optimizer._replica.delay.worker.stream if machine.on_gpu() else None
         assert stream is None or not stream.query()
-        (folder / str(step)).touch()
+        (tmp_path / str(step)).touch()
         if stream is not None:
             waits()
             assert stream.query(), waits
     optimizer.deliver()
-
-
-def test_only_device_wide_calls_wait_for_the_step_in_flight(ranks, tmp_path):
-    ranks(2, calls_of_a_script, tmp_path)
 
 
 def lose_a_rank(mode):

@@ -12,6 +12,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import flat, loss, mlp, ours
 from runs import WAYS, Run
 from small_model import loss as counting_loss
@@ -117,7 +118,9 @@ def test_the_step_in_flight_reaches_a_job_of_another_shape(ranks, tmp_path, opti
         ranks(4, load, tmp_path, "consolidated", {"ranks_per_node": 2}, expected)
 
 
-def warnings_at_the_end(options):
+@pytest.mark.parametrize("options", [{}, OVERLAP])
+@on_ranks(2)
+def test_an_optimizer_that_loses_its_step_in_flight_warns(options):
     def count(end):
         model = mlp()
         optimizer = ours(model, DELAYED, **options)
@@ -143,12 +146,9 @@ def warnings_at_the_end(options):
             assert count(lambda optimizer, first: None) == expected
 
 
-@pytest.mark.parametrize("options", [{}, OVERLAP])
-def test_an_optimizer_that_loses_its_step_in_flight_warns(ranks, options):
-    ranks(2, warnings_at_the_end, options)
-
-
-def forgets_what_it_consolidated():
+@pytest.mark.gloo_only("bookkeeping on the host")
+@on_ranks(2)
+def test_a_consolidated_state_lasts_until_the_state_changes():
     model = mlp()
     optimizer = ours(model, DELAYED, delay_start=0)
 
@@ -169,11 +169,6 @@ def forgets_what_it_consolidated():
         assert is_whole() == (dist.get_rank() == 0)
         change()
         assert not is_whole(), change
-
-
-@pytest.mark.gloo_only("bookkeeping on the host")
-def test_a_consolidated_state_lasts_until_the_state_changes(ranks):
-    ranks(2, forgets_what_it_consolidated)
 
 
 def ends_in_a_finalizer():

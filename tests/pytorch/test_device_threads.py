@@ -10,7 +10,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
-from forking import need_gpus
+from forking import need_gpus, on_ranks
 from reference import batch, flat, loss, mlp, ours, train
 from scape._comm import standalone
 from torch import nn
@@ -118,12 +118,9 @@ def test_a_graph_is_captured_while_a_step_is_in_flight(ranks, capture, options):
     ranks(2, captures_beside_a_step, capture, options, fork.Event())
 
 
-def uses_no_stream_of_a_capture():
+@on_ranks(2)
+def test_no_later_capture_can_get_a_stream_of_the_step():
     replica = (optimizer := ours(mlp(), DELAYED))._replica
     usual = {torch.cuda.Stream() for _ in range(64)}  # torch's pool has 32
     assert not usual & {replica.comm.via_host._stream, replica.delay.worker.stream}
     del optimizer
-
-
-def test_no_later_capture_can_get_a_stream_of_the_step(ranks):
-    ranks(2, uses_no_stream_of_a_capture)

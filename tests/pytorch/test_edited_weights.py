@@ -8,6 +8,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import equal_on_all_ranks, flat, gap, mlp, no_warning, ours, train
 from regrouping import Member
 from scape._model.parameters import local
@@ -175,20 +176,6 @@ def for_a_newcomer():
     member.compare([0, 1])
 
 
-def found_by_one_rank(is_tied):
-    model, world = mlp(), dist.group.WORLD
-    alone = [dist.new_group([rank]) for rank in (0, 1)][dist.get_rank()]
-    stages = {"tied": {world: ["0.weight"]}, "pipeline_group": world}
-    options = {**stages, "process_group": alone} if is_tied else {}
-    optimizer = ours(model, DAMPED, delay=0, **options)
-    if dist.get_rank() == 1:
-        sets = optimizer._replica.parameter_sets
-        found = (p for each in sets for p in each.parameters if p.name == "0.weight")
-        optimizer._replica.audit.suspects.update(found)
-    train(model, optimizer, 1)
-    assert undamped(optimizer) == {"0.weight"}
-
-
 @same_on_gpus
 @pytest.mark.parametrize(
     "case",
@@ -207,8 +194,19 @@ def test_constrained_matrices_are_not_damped(ranks, case):
 
 @same_on_gpus
 @pytest.mark.parametrize("is_tied", [False, True])
-def test_all_copies_of_a_matrix_are_damped_alike(ranks, is_tied):
-    ranks(2, found_by_one_rank, is_tied)
+@on_ranks(2)
+def test_all_copies_of_a_matrix_are_damped_alike(is_tied):
+    model, world = mlp(), dist.group.WORLD
+    alone = [dist.new_group([rank]) for rank in (0, 1)][dist.get_rank()]
+    stages = {"tied": {world: ["0.weight"]}, "pipeline_group": world}
+    options = {**stages, "process_group": alone} if is_tied else {}
+    optimizer = ours(model, DAMPED, delay=0, **options)
+    if dist.get_rank() == 1:
+        sets = optimizer._replica.parameter_sets
+        found = (p for each in sets for p in each.parameters if p.name == "0.weight")
+        optimizer._replica.audit.suspects.update(found)
+    train(model, optimizer, 1)
+    assert undamped(optimizer) == {"0.weight"}
 
 
 def masked_by_a_hook(options, model=None):
@@ -227,7 +225,9 @@ def test_a_mask_in_a_hook(ranks):
     ranks(2, masked_by_a_hook, OVERLAP)
 
 
-def sharded():
+@same_on_gpus
+@on_ranks(4)
+def test_with_fsdp2():
     mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
     options = {"process_group": mesh["between"].get_group()}
     first, second = mlp(), mlp()
@@ -237,8 +237,3 @@ def sharded():
     with no_warning():
         run(second, ours(second, DAMPED, **options, **OVERLAP), 9, lookahead(), [2, 5, 8])
     assert equal_on_all_ranks(first) and equal_on_all_ranks(second)
-
-
-@same_on_gpus
-def test_with_fsdp2(ranks):
-    ranks(4, sharded)

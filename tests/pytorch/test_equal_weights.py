@@ -9,6 +9,7 @@ import scape
 import socket_bytes
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from regrouping import everyone
 from scape._comm import hashes, progress
 from scape._comm.communicator import Communicator
@@ -16,7 +17,8 @@ from scape._comm.communicator import Communicator
 LENGTH = 1 << 13
 
 
-def start():
+@on_ranks(3)
+def test_only_unequal_weights_travel_frozen_or_not():
     torch.manual_seed(0)
     values = torch.randn(4, LENGTH).to(machine.device())
     for changed in [], [0], [1, 3]:
@@ -30,10 +32,6 @@ def start():
         lengths = [tensor.numel() for call in sent.call_args_list for tensor in call.args[1]]
         assert lengths.count(LENGTH) == len(changed)
         assert all(map(torch.equal, model, values))
-
-
-def test_only_unequal_weights_travel_frozen_or_not(ranks):
-    ranks(3, start)
 
 
 def large_model(seed):
@@ -76,7 +74,9 @@ def test_unequal_first_weights_leave_each_node_at_most_once(ranks, count, width)
     ranks(count, first_weights, width)
 
 
-def unequal_layouts(joins):
+@pytest.mark.parametrize("joins", [False, True], ids=["constructor", "regroup"])
+@on_ranks(4)
+def test_frozen_weights_may_differ_in_their_strides(joins):
     """Only the first node has one frozen matrix transposed in memory, as after a load."""
     node, expected = dist.get_rank() // 2, large_model(0)
     model, groups = large_model(node), [dist.new_group(ranks) for ranks in ([0, 1], [2, 3])]
@@ -91,11 +91,6 @@ def unequal_layouts(joins):
         optimizer.regroup(dist.new_group())
     assert all(map(torch.equal, model[4:], expected[4:]))
     dist.barrier()
-
-
-@pytest.mark.parametrize("joins", [False, True], ids=["constructor", "regroup"])
-def test_frozen_weights_may_differ_in_their_strides(ranks, joins):
-    ranks(4, unequal_layouts, joins)
 
 
 def newcomers_weights(width):

@@ -12,7 +12,7 @@ import scape
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from forking import Failure
+from forking import Failure, on_ranks
 from saved_jobs import HALVES, LAST, NODES, OVERLAP, Job, by_tensor, expect_equal
 from scape._comm import standalone
 from scape._state import lone_saves, rank_files
@@ -302,10 +302,11 @@ def test_the_parts_of_a_split_model_go_on_in_step(ranks, tmp_path):
     ranks(4, resume_sharded, tmp_path)
 
 
-def on_closed_group(folder):
+@on_ranks(2)
+def test_a_closed_group_leaves_a_state(tmp_path):
     """Rank 1 saves nothing, and its rank-local parameter starts anew."""
     rank, options = dist.get_rank(), {"rank_local": "bias", "shapes": {"bias": (9,), "w": (16, 16)}}
-    store = dist.FileStore(str(folder / "store"), 2)
+    store = dist.FileStore(str(tmp_path / "store"), 2)
     group = standalone.connect(store, rank, 2, machine.device(), TIMEOUT, address="127.0.0.1")
     job = Job(process_group=group, **options)
     for step in range(2):
@@ -335,11 +336,9 @@ def on_closed_group(folder):
             new.optimizer.state_dict()
 
 
-def test_a_closed_group_leaves_a_state(ranks, tmp_path):
-    ranks(2, on_closed_group, tmp_path)
-
-
-def with_tied_copies():
+@pytest.mark.gloo_only("NCCL's state is refused earlier")
+@on_ranks(2)
+def test_tied_copies_are_refused():
     model = nn.Linear(8, 8).to(machine.device())
     alone = dist.new_group([dist.get_rank()], use_local_synchronization=True)
     stages = {"pipeline_group": dist.group.WORLD, "tied": {dist.group.WORLD: "weight"}}
@@ -348,11 +347,6 @@ def with_tied_copies():
     optimizer._replica.interrupt()
     with pytest.raises(RuntimeError, match="copies of the tied 'weight'"):
         optimizer.state_dict()
-
-
-@pytest.mark.gloo_only("NCCL's state is refused earlier")
-def test_tied_copies_are_refused(ranks):
-    ranks(2, with_tied_copies)
 
 
 def on_own_group(folder, regroups):

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from forking import on_ranks
 from reference import flat, loss, mlp, no_warning, one_warning, ours
 from scape._step import stopwatch
 from torch import distributed as dist
@@ -39,7 +40,9 @@ def trained(options, indices_of, to_none=True):
     return flat(model)
 
 
-def same_bits(options):
+@pytest.mark.parametrize("options", MODES, ids=str)
+@on_ranks(2)
+def test_fetching_ahead_changes_no_bit(options):
     def with_lead(lead):
         return lambda optimizer, _, shares: ahead(optimizer.micro_batches(8, shares), lead)
 
@@ -47,11 +50,6 @@ def same_bits(options):
         plain = trained(options, with_lead(0), to_none)
         for lead in 1, 3, 8:
             assert torch.equal(trained(options, with_lead(lead), to_none), plain)
-
-
-@pytest.mark.parametrize("options", MODES, ids=str)
-def test_fetching_ahead_changes_no_bit(ranks, options):
-    ranks(2, same_bits, options)
 
 
 def from_workers():

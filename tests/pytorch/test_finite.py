@@ -7,6 +7,7 @@ import math
 import machine
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import SPARSE
 from regrouping import Member
 from scape import _frameworks
@@ -28,7 +29,8 @@ def allocations(call):
     return sum(e.name() == "[memory]" and e.nbytes() > 0 for e in profile.kineto_results.events())
 
 
-def finds_each():
+@on_ranks(1)
+def test_the_check_reads_each_element_and_no_other():
     check, device = FiniteCheck(), machine.device()
     flaws = itertools.cycle([math.nan, math.inf, -math.inf])
 
@@ -50,11 +52,8 @@ def finds_each():
         assert finds(*rows) and finds(rows.T) and finds(rows[:, 1]) and not finds(rows[:, ::2])
 
 
-def test_the_check_reads_each_element_and_no_other(ranks):
-    ranks(1, finds_each)
-
-
-def guards_weights():
+@on_ranks(1)
+def test_the_guard_of_the_weights_allocates_nothing():
     member = Member(SPARSE)
     _frameworks.watch_health(member.optimizer, 1)
     weight = member.model[0].weight
@@ -72,11 +71,8 @@ def guards_weights():
     assert nonfinite == 1
 
 
-def test_the_guard_of_the_weights_allocates_nothing(ranks):
-    ranks(1, guards_weights)
-
-
-def broadcasts():
+@on_ranks(2)
+def test_the_guard_of_the_buffers_allocates_nothing():
     comm = Communicator(None, device := machine.device())
     comm.connect(pairwise=False)
     rows = [[math.nan, 1], [-math.inf, math.inf]], [[2.0, 3], [4, 5]]
@@ -87,7 +83,3 @@ def broadcasts():
     guarded = allocations(lambda: broadcast.run(tensors))
     assert count == 0 and (comm.rank == 0 or all(t.tolist() == [[2, 1], [4, 5]] for t in floats))
     assert guarded == allocations(lambda: comm.broadcast_together(tensors)) > 0
-
-
-def test_the_guard_of_the_buffers_allocates_nothing(ranks):
-    ranks(2, broadcasts)

@@ -5,6 +5,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import (
     CLOSE,
     SPARSE,
@@ -28,7 +29,8 @@ def late(model, step):
     return sum((p * (dist.get_rank() + 1)).sum() for p in model.parameters())
 
 
-def catches_up():
+@on_ranks(4)
+def test_flush_catches_up_with_dense_training_and_then_changes_nothing():
     adam = {"betas": (0.0, 0.0), "weight_decay": 0.0}  # a step is then lr times the gradient's sign
     dense = mlp()
     train(dense, theirs(dense, **adam), 3, late)
@@ -51,11 +53,8 @@ def catches_up():
         assert optimizer.report()["density"] < 0.15 and equal_on_all_ranks(model)
 
 
-def test_flush_catches_up_with_dense_training_and_then_changes_nothing(ranks):
-    ranks(4, catches_up)
-
-
-def by_default():
+@on_ranks(2)
+def test_flush_takes_a_quarter_of_the_step_by_default():
     changes = []
     for arguments in ({}, {"lr_scale": 1}):
         model = mlp()
@@ -69,11 +68,8 @@ def by_default():
     assert gap(changes[0], changes[1] / 4) < CLOSE < changes[0].abs().max()
 
 
-def test_flush_takes_a_quarter_of_the_step_by_default(ranks):
-    ranks(2, by_default)
-
-
-def without_a_learning_rate():
+@on_ranks(2)
+def test_flush_delivers_the_quantization_error_of_weights_after_the_schedule():
     def unsent():
         return optimizer._replica.parameter_sets[0].engine.weight_residual.norm()
 
@@ -90,11 +86,8 @@ def without_a_learning_rate():
     optimizer.step()
 
 
-def test_flush_delivers_the_quantization_error_of_weights_after_the_schedule(ranks):
-    ranks(2, without_a_learning_rate)
-
-
-def warm_up():
+@on_ranks(2)
+def test_the_warm_up_follows_ramp_power():
     model = torch.nn.ParameterList([mlp()[0].weight])
     optimizer = ours(model, {"density": 1 / 256, "ramp_steps": 16, "ramp_power": 0.5})
     densities = []
@@ -107,17 +100,14 @@ def warm_up():
             ours(model, SPARSE, ramp_power=power)
 
 
-def test_the_warm_up_follows_ramp_power(ranks):
-    ranks(2, warm_up)
-
-
 def wide():
     """Its dense messages in float32 exceed the top-k's scratch memory."""
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(32, 320), nn.Tanh(), nn.Linear(320, 32)).to(machine.device())
 
 
-def exceeds_its_memory():
+@on_ranks(2)
+def test_a_flush_a_denser_state_and_a_higher_density_give_the_same_bits_in_less_memory():
     """Without a long warm-up, a damped optimizer has no memory for dense messages."""
     pieces = {"overlap_backward": True, "buckets": 3}
     delayed = {"delay": 1, "delay_start": 0}
@@ -143,7 +133,3 @@ def exceeds_its_memory():
             assert optimizer.report()["density"] > 0.49
             ends.append((flat(model), size))
         assert torch.equal(ends[0][0], ends[1][0]) and ends[1][1] < ends[0][1]
-
-
-def test_a_flush_a_denser_state_and_a_higher_density_give_the_same_bits_in_less_memory(ranks):
-    ranks(2, exceeds_its_memory)

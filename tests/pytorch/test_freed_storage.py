@@ -10,6 +10,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import ADAM, SPARSE, equal_on_all_ranks, flat, loss, mlp, no_warning, ours, train
 from torch import nn
 
@@ -101,18 +102,16 @@ def with_options(options):
     return make
 
 
-def synced():
+@on_ranks(2)
+def test_a_refused_step_works_once_weights_and_gradients_are_back():
     for options in SPARSE, {**SPARSE, "residual_dtype": "bfloat16"}:
         refused_steps(with_options(options), ["0.weight", "2.bias.grad", "2.weight.grad"])
     for options in OVERLAP, {**SPARSE, "ranks_per_node": 2}:
         refused_steps(with_options(options), ["2.weight"])
 
 
-def test_a_refused_step_works_once_weights_and_gradients_are_back(ranks):
-    ranks(2, synced)
-
-
-def beside_the_engine():
+@on_ranks(2)
+def test_rank_local_parameters_and_those_of_other_optimizers():
     def with_follower(options):
         model = mlp()
         other = ours(model, options, model[2].parameters())
@@ -144,11 +143,8 @@ def beside_the_engine():
     assert equal_on_all_ranks(model)
 
 
-def test_rank_local_parameters_and_those_of_other_optimizers(ranks):
-    ranks(2, beside_the_engine)
-
-
-def between_steps():
+@on_ranks(2)
+def test_flush_save_and_load():
     for options in SPARSE, OVERLAP:
         ends = []
         for disturbed in False, True:
@@ -184,11 +180,8 @@ def between_steps():
     assert not torch.equal(flat(model), before)
 
 
-def test_flush_save_and_load(ranks):
-    ranks(2, between_steps)
-
-
-def away_during_backward():
+@on_ranks(2)
+def test_weights_may_be_offloaded_while_their_gradients_are_sent():
     ends = []
     for way in nullcontext, freed:
         model = mlp()
@@ -202,11 +195,8 @@ def away_during_backward():
     assert torch.equal(*ends)
 
 
-def test_weights_may_be_offloaded_while_their_gradients_are_sent(ranks):
-    ranks(2, away_during_backward)
-
-
-def moments_of_moved_weights():
+@on_ranks(1)
+def test_adamw_moments_do_not_follow_a_new_memory_order():
     model = mlp()
     optimizer = ours(model)
     train(model, optimizer, 2)
@@ -218,10 +208,6 @@ def moments_of_moved_weights():
     torch.testing.assert_close(optimizer.adamw_state_dict()["state"], before["state"])
 
 
-def test_adamw_moments_do_not_follow_a_new_memory_order(ranks):
-    ranks(1, moments_of_moved_weights)
-
-
 def with_extras():
     """With a parameter that the optimizer is not given, and a buffer."""
     model = mlp()
@@ -231,7 +217,8 @@ def with_extras():
     return model, trained
 
 
-def construction():
+@on_ranks(2)
+def test_construction_is_refused_on_all_ranks():
     model, trained = with_extras()
     for name, tensor in (
         ("0.weight", trained[0]),
@@ -253,11 +240,8 @@ def construction():
             ours(model, params=trained)
 
 
-def test_construction_is_refused_on_all_ranks(ranks):
-    ranks(2, construction)
-
-
-def audited():
+@on_ranks(2)
+def test_the_audit_leaves_out_what_is_offloaded_unless_it_is_broadcast():
     model, trained = with_extras()
     optimizer = ours(model, params=trained)
     for way in freed, view_of_freed, emptied:
@@ -283,15 +267,12 @@ def audited():
     assert model.counts.eq(1).all()
 
 
-def test_the_audit_leaves_out_what_is_offloaded_unless_it_is_broadcast(ranks):
-    ranks(2, audited)
-
-
 class WithMainGrad(scape.SparseAdamW):
     _gradient_name = "main_grad"
 
 
-def main_grads():
+@on_ranks(1)
+def test_a_trainers_own_gradient_buffers():
     def run(change):
         model = mlp().bfloat16()
         model[2].weight.data = model[2].weight.data.T.contiguous().T
@@ -334,11 +315,8 @@ def main_grads():
         assert torch.equal(run(change), expected), change.__name__
 
 
-def test_a_trainers_own_gradient_buffers(ranks):
-    ranks(1, main_grads)
-
-
-def one_gradient():
+@on_ranks(1)
+def test_one_gradient_is_checked_without_its_weight_and_leaves_autograd():
     model = mlp()
     table = ours(model)._replica.parameter_sets[0].table
     p = model[0].weight
@@ -355,11 +333,8 @@ def one_gradient():
             table.gradient(i)
 
 
-def test_one_gradient_is_checked_without_its_weight_and_leaves_autograd(ranks):
-    ranks(1, one_gradient)
-
-
-def fsdp2():
+@on_ranks(2)
+def test_fsdp2():
     from torch.distributed.fsdp import fully_shard
 
     alone, _ = dist.new_subgroups(1)
@@ -386,11 +361,9 @@ def fsdp2():
         optimizer.step()
 
 
-def test_fsdp2(ranks):
-    ranks(2, fsdp2)
-
-
-def moved_to_host():
+@pytest.mark.gpu_only
+@on_ranks(1)
+def test_weights_and_gradients_that_move_to_the_host_are_trained_there():
     ends = []
     for device in machine.device(), "cpu":
         model = mlp()
@@ -402,8 +375,3 @@ def moved_to_host():
             model.to(machine.device()).zero_grad()
         ends.append(flat(model))
     assert torch.equal(*ends)
-
-
-@pytest.mark.gpu_only
-def test_weights_and_gradients_that_move_to_the_host_are_trained_there(ranks):
-    ranks(1, moved_to_host)

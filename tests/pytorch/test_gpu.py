@@ -9,7 +9,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
-from forking import need_gpus
+from forking import need_gpus, on_ranks
 from reference import SPARSE, mlp, no_warning, one_warning, ours, train
 from scape._engine import upload
 from torch import nn
@@ -141,7 +141,8 @@ def test_an_ordinary_step_does_not_wait_for_the_device(ranks, count):
     ranks(count, without_waiting)
 
 
-def upload_tables():
+@on_ranks(1)
+def test_the_table_of_many_tensors_is_uploaded_from_pinned_memory():
     pinned = []
 
     class Copies(torch.overrides.TorchFunctionMode):
@@ -158,11 +159,8 @@ def upload_tables():
     assert pinned == [False, True]
 
 
-def test_the_table_of_many_tensors_is_uploaded_from_pinned_memory(ranks):
-    ranks(1, upload_tables)
-
-
-def with_implicit_launch_order():
+@on_ranks(2)
+def test_the_delay_warns_of_nccl_s_implicit_launch_order():
     weights = [nn.Parameter(torch.ones(8, 8, device=machine.device()))]
     for value, delay in ("0", 1), ("1", 0), ("1", 1):  # NCCL itself keeps the first value
         os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] = value
@@ -171,11 +169,8 @@ def with_implicit_launch_order():
             scape.SparseAdamW(weights, delay=delay)
 
 
-def test_the_delay_warns_of_nccl_s_implicit_launch_order(ranks):
-    ranks(2, with_implicit_launch_order)
-
-
-def differing_between_audits():
+@on_ranks(2)
+def test_options_that_differed_are_named_at_the_next_audit():
     model = mlp()
     optimizer = ours(model, SPARSE)
     group = optimizer.param_groups[0]
@@ -187,7 +182,3 @@ def differing_between_audits():
         train(model, optimizer, [6, 7])
     with pytest.raises(RuntimeError, match="lr of group 0"):
         train(model, optimizer, [8])
-
-
-def test_options_that_differed_are_named_at_the_next_audit(ranks):
-    ranks(2, differing_between_audits)

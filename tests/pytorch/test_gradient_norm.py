@@ -8,6 +8,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import flat, loss, mlp, no_warning, ours, scape_warnings, train
 from regrouping import everyone
 from saved_jobs import NODES, OVERLAP
@@ -162,7 +163,8 @@ def skipping_just_above_a_limit():
     optimizer.deliver()
 
 
-def first_norm():
+@on_ranks(2)
+def test_the_first_delayed_step_has_a_norm():
     for options in {}, OVERLAP:
         optimizer = ours(model := mlp(), DAMPED, **options)
         train(model, optimizer, 1)
@@ -171,17 +173,24 @@ def first_norm():
         assert first == optimizer.gradient_norm() > 0 and reported == pytest.approx(first.item())
 
 
-def test_the_first_delayed_step_has_a_norm(ranks):
-    ranks(2, first_norm)
-
-
 @on_host
 @pytest.mark.parametrize("case", [logging_while_skipping, skipping_just_above_a_limit])
 def test_the_norm_is_zero_only_for_a_script_that_skips_by_it(ranks, case):
     ranks(2, case)
 
 
-def clipping_by_value():
+@on_host
+@pytest.mark.parametrize("case", [skipping_by_the_norm, reading_without_skipping])
+def test_scripts_that_read_the_norm(ranks, case):
+    ranks(2, case)
+
+
+def test_a_script_that_skips_goes_on(ranks):
+    ranks(2, skips, {}, CLEARS[0], None, [1])
+
+
+@on_ranks(2)
+def test_clipping_by_value_names_the_way_out():
     model = mlp()
     optimizer = ours(model, DAMPED, **OVERLAP)
     loss(model, 0).backward()
@@ -195,29 +204,12 @@ def clipping_by_value():
 
 
 @on_host
-@pytest.mark.parametrize("case", [skipping_by_the_norm, reading_without_skipping])
-def test_scripts_that_read_the_norm(ranks, case):
-    ranks(2, case)
-
-
-def test_a_script_that_skips_goes_on(ranks):
-    ranks(2, skips, {}, CLEARS[0], None, [1])
-
-
-def test_clipping_by_value_names_the_way_out(ranks):
-    ranks(2, clipping_by_value)
-
-
-def sharded_spike():
+@machine.fsdp2_averages
+@on_ranks(4)
+def test_with_fsdp2():
     mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
     for options in {"delay": 0}, {}:
         fsdp.fully_shard(model := mlp(), mesh=mesh["within"])
         spike({**options, "process_group": mesh["between"].get_group()}, model)
         fsdp.fully_shard(model := mlp(), mesh=mesh["within"])
         skips({**options, "process_group": mesh["between"].get_group()}, CLEARS[0], model, [2])
-
-
-@on_host
-@machine.fsdp2_averages
-def test_with_fsdp2(ranks):
-    ranks(4, sharded_spike)

@@ -6,6 +6,7 @@ from datetime import timedelta
 import machine
 import pytest
 import torch.distributed as dist
+from forking import on_ranks
 from reference import mlp, ours, train
 from scape._comm import topology
 
@@ -56,7 +57,9 @@ def test_a_setting_of_a_later_torch_is_inherited():
     assert topology.inherited(options).setting == 3
 
 
-def private_group():
+@pytest.mark.gpu_only
+@on_ranks(2)
+def test_a_private_group_runs_with_them():
     options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
     options.config.max_ctas, options.config.split_share = 4, 0
     model = mlp()
@@ -65,8 +68,3 @@ def private_group():
     train(model, optimizer, 1)
     own = topology.options_of(optimizer._replica.groups.private.between, machine.device())
     assert (own.config.max_ctas, own.config.split_share) == (4, 0) and own.is_high_priority_stream
-
-
-@pytest.mark.gpu_only
-def test_a_private_group_runs_with_them(ranks):
-    ranks(2, private_group)

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from collective_log import logged
 from conftest import Ranks
+from forking import on_ranks
 from reference import no_warning
 from runs import WAYS, Run
 from scape._comm import grouped
@@ -25,7 +26,8 @@ from small_model import loss
 from torch import nn
 
 
-def against_ddp() -> None:
+@on_ranks(4)
+def test_at_density_1_it_is_adamw_with_clipping():
     for ranks_per_node in 2, 4:
         run = Run(ranks_per_node=ranks_per_node, density=1, wire="float32")
         theirs = copy.deepcopy(run.model)
@@ -43,11 +45,8 @@ def against_ddp() -> None:
         torch.testing.assert_close(run.model.state_dict(), theirs.state_dict(), atol=1e-6, rtol=0)
 
 
-def test_at_density_1_it_is_adamw_with_clipping(ranks: Ranks) -> None:
-    ranks(4, against_ddp)
-
-
-def with_one_gradient() -> None:
+@on_ranks(4)
+def test_gradients_may_be_missing_and_slices_empty():
     """Only rank 3 has a gradient, and its slice is empty."""
     used, unused = (
         nn.Parameter(torch.ones(shape, device=machine.device())) for shape in [(5, 7), 3]
@@ -64,11 +63,8 @@ def with_one_gradient() -> None:
     assert used.grad.eq(1).all() if dist.get_rank() == 3 else used.grad is None
 
 
-def test_gradients_may_be_missing_and_slices_empty(ranks: Ranks) -> None:
-    ranks(4, with_one_gradient)
-
-
-def in_small_chunks() -> None:
+@on_ranks(3)
+def test_tensors_of_any_length_travel_in_chunks_through_a_node_of_three():
     lengths = [0, 1, 700, 192, 0, 1025, 5, 0]
 
     def gradient(step, i, rank):
@@ -91,10 +87,6 @@ def in_small_chunks() -> None:
             optimizer.step()
             dense.step()
         torch.testing.assert_close(ours, theirs, atol=1e-6, rtol=0)
-
-
-def test_tensors_of_any_length_travel_in_chunks_through_a_node_of_three(ranks: Ranks) -> None:
-    ranks(3, in_small_chunks)
 
 
 def gathered(shapes, device, group=None, buckets=None):
@@ -132,7 +124,10 @@ def test_weights_are_gathered_in_place_unless_an_abort_needs_them(ranks: Ranks) 
     assert all(ranks(2, lambda: gathered([(16, 32)], machine.device())[1]))
 
 
-def in_one_call() -> None:
+@pytest.mark.gpu_only
+@pytest.mark.parametrize("nccl", ["any", pytest.param("NVIDIA's", marks=pytest.mark.nvidia)])
+@on_ranks(2)
+def test_a_nodes_weights_are_gathered_in_one_call(nccl):
     """Buckets split every tensor evenly. Without them, the node splits the model as a whole."""
     shapes, gloo = [(16, 32)] * 5, dist.new_group(backend="gloo")
     for buckets, expected in (1, [[5, 5], []]), (None, [[1, 1], [4, 4]]):
@@ -145,13 +140,9 @@ def in_one_call() -> None:
         assert torch.equal(weights, gathered(shapes, "cpu", gloo, buckets)[0])
 
 
-@pytest.mark.gpu_only
-@pytest.mark.parametrize("nccl", ["any", pytest.param("NVIDIA's", marks=pytest.mark.nvidia)])
-def test_a_nodes_weights_are_gathered_in_one_call(ranks: Ranks, nccl: str) -> None:
-    ranks(2, in_one_call)
-
-
-def overflow() -> None:
+@pytest.mark.core
+@on_ranks(4)
+def test_an_inf_in_one_slice_makes_all_skip():
     expected = Run(ranks_per_node=2).train(0, 3)
     for unscale in False, True:
         run, scaler = (
@@ -170,11 +161,6 @@ def overflow() -> None:
         assert run.optimizer.report()["skipped"]
         assert scaler.get_scale() == 512
         assert run.weights() == expected
-
-
-@pytest.mark.core
-def test_an_inf_in_one_slice_makes_all_skip(ranks: Ranks) -> None:
-    ranks(4, overflow)
 
 
 def traffic() -> float:
@@ -263,7 +249,8 @@ def test_the_number_of_nodes_may_change(ranks: Ranks, tmp_path: Path) -> None:
         assert ranks(2, with_equal_gradients, tmp_path, way) == expected[:2]
 
 
-def find_nodes() -> None:
+@on_ranks(4)
+def test_nodes_are_found_or_refused_on_all_ranks():
     rank, timeout = dist.get_rank(), timedelta(seconds=123)
     for nodes, value, text in (
         ("0001", "auto", r"\(node 0\) has 3 and .* has 1"),
@@ -300,11 +287,9 @@ def find_nodes() -> None:
         assert call.arguments["group"]._get_backend(machine.device()).options._timeout == timeout
 
 
-def test_nodes_are_found_or_refused_on_all_ranks(ranks: Ranks) -> None:
-    ranks(4, find_nodes)
-
-
-def nodes_of_a_recipe() -> None:
+@pytest.mark.gloo_only("the choice does not depend on the device")
+@on_ranks(4)
+def test_a_recipe_sums_within_hosts_where_it_can():
     for nodes, options, expected in (
         ("0011", {}, 2),
         ("0011", {"ranks_per_node": 1}, 1),
@@ -317,12 +302,8 @@ def nodes_of_a_recipe() -> None:
         assert scape.SparseAdamW(model.parameters(), **how)._replica.ranks_per_node == expected
 
 
-@pytest.mark.gloo_only("the choice does not depend on the device")
-def test_a_recipe_sums_within_hosts_where_it_can(ranks: Ranks) -> None:
-    ranks(4, nodes_of_a_recipe)
-
-
-def in_subgroups() -> None:
+@on_ranks(4)
+def test_only_the_ranks_of_a_subgroup_make_its_nodes():
     """Ranks 0 to 2 are a job of their own. Rank 3 takes no part, and has other groups."""
     rank, three = dist.get_rank(), dist.new_group([0, 1, 2])
     pairs, _ = dist.new_subgroups_by_enumeration([[0, 1], [2, 3]])
@@ -341,11 +322,8 @@ def in_subgroups() -> None:
     dist.barrier(dist.new_group())  # torch's own count of groups is still equal on all ranks
 
 
-def test_only_the_ranks_of_a_subgroup_make_its_nodes(ranks: Ranks) -> None:
-    ranks(4, in_subgroups)
-
-
-def order_of_collectives() -> None:
+@on_ranks(4)
+def test_two_groups_run_at_once_only_on_request():
     weights = []
     for ranks_per_node, overlap in (2, None), (2, True), (1, None), (1, False):
         run = Run(ranks_per_node=ranks_per_node, overlap_masks=overlap)
@@ -355,7 +333,3 @@ def order_of_collectives() -> None:
         assert any(call.pending for call in calls) == running
         assert any(call.beside_another_group for call in calls) == bool(overlap)
     assert weights[::2] == weights[1::2]
-
-
-def test_two_groups_run_at_once_only_on_request(ranks: Ranks) -> None:
-    ranks(4, order_of_collectives)

@@ -11,6 +11,7 @@ import long_link
 import pytest
 import torch.distributed as dist
 from emulated_hosts import address
+from forking import on_ranks
 from reference import equal_on_all_ranks, mlp, ours, train
 from scape import _launch
 from scape._comm.host import sockets
@@ -40,7 +41,9 @@ def connected_group():
         return dist.new_group()
 
 
-def trains():
+@on_host
+@on_ranks(2)
+def test_it_connects_where_its_process_group_has(hosts):
     group, before = connected_group(), sockets.connections()
     long_link.spread_messages()
     optimizer = ours(model := mlp(), RECIPE, process_group=group)
@@ -50,11 +53,6 @@ def trains():
     used = [own[0] for own, peer in sockets.connections().keys() - before]
     assert len(used) > 4 and {*used} == {address(dist.get_rank())}
     assert equal_on_all_ranks(model) and "GLOO_SOCKET_IFNAME" not in os.environ
-
-
-@on_host
-def test_it_connects_where_its_process_group_has(hosts, ranks):
-    ranks(2, trains)
 
 
 def cannot_connect(name):

@@ -8,6 +8,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import (
     CLOSE,
     equal_on_all_ranks,
@@ -76,7 +77,13 @@ def run_epochs(model, optimizer, catches_up, **arguments):
     assert (schedule.last_epoch == 10) == catches_up
 
 
-def matches_adamw(options, divides_by_all, catches_up):
+@pytest.mark.parametrize(
+    ("options", "divides_by_all", "catches_up"),
+    [({"overlap_backward": True}, True, True), ({}, False, False)],
+    ids=str,
+)
+@on_ranks(2)
+def test_ranks_that_have_run_out_follow_the_active_ones(options, divides_by_all, catches_up):
     model = mlp()
     optimizer = ours(model, max_grad_norm=CLIP, **options)
     run_epochs(model, optimizer, catches_up, divide_by_initial_world_size=divides_by_all)
@@ -84,16 +91,9 @@ def matches_adamw(options, divides_by_all, catches_up):
     assert equal_on_all_ranks(model)
 
 
-@pytest.mark.parametrize(
-    ("options", "divides_by_all", "catches_up"),
-    [({"overlap_backward": True}, True, True), ({}, False, False)],
-    ids=str,
-)
-def test_ranks_that_have_run_out_follow_the_active_ones(ranks, options, divides_by_all, catches_up):
-    ranks(2, matches_adamw, options, divides_by_all, catches_up)
-
-
-def with_the_recipe(transport):
+@pytest.mark.parametrize("transport", [pytest.param(None, marks=pytest.mark.core), "host"])
+@on_ranks(2)
+def test_the_recommended_settings_keep_equal_weights(transport):
     model = mlp()
     optimizer = ours(model, RECIPE, max_grad_norm=1.0, transport=transport)
     run_epochs(model, optimizer, catches_up=False)
@@ -103,12 +103,8 @@ def with_the_recipe(transport):
     assert equal_on_all_ranks(model) and loss(model, 0) < 0.9 * loss(mlp(), 0)
 
 
-@pytest.mark.parametrize("transport", [pytest.param(None, marks=pytest.mark.core), "host"])
-def test_the_recommended_settings_keep_equal_weights(ranks, transport):
-    ranks(2, with_the_recipe, transport)
-
-
-def resumes():
+@on_ranks(2)
+def test_a_run_resumes_bitwise_after_an_uneven_epoch():
     def start():
         optimizer = ours(model := mlp(), RECIPE)
         return model, optimizer, CosineAnnealingLR(optimizer, 12)
@@ -123,11 +119,9 @@ def resumes():
     assert gap(straight[0], resumed[0]) == 0
 
 
-def test_a_run_resumes_bitwise_after_an_uneven_epoch(ranks):
-    ranks(2, resumes)
-
-
-def script_with_extras(overlap):
+@pytest.mark.parametrize("overlap", [False, True])
+@on_ranks(2)
+def test_accumulation_a_loss_scale_and_buffers(overlap):
     """Rank 0 runs out between a step's micro-batches, and must not give out its buffers."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.BatchNorm1d(32), mlp()).to(machine.device())
@@ -145,12 +139,8 @@ def script_with_extras(overlap):
     assert equal_on_all_ranks([*model.buffers()]) and model[0].num_batches_tracked > 6
 
 
-@pytest.mark.parametrize("overlap", [False, True])
-def test_accumulation_a_loss_scale_and_buffers(ranks, overlap):
-    ranks(2, script_with_extras, overlap)
-
-
-def refusals():
+@on_ranks(2)
+def test_refusals():
     model = mlp()
     with pytest.raises(ValueError, match="needs divide_by_initial_world_size=True"):
         Join([ours(mlp(), overlap_backward=True)], divide_by_initial_world_size=False)
@@ -166,7 +156,3 @@ def refusals():
         for step in range(1 + dist.get_rank()):
             loss(model, step).backward()
             optimizer.step()
-
-
-def test_refusals(ranks):
-    ranks(2, refusals)

@@ -7,6 +7,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import CLOSE, DENSE, equal_on_all_ranks, gap, loss, mlp, ours, theirs, train
 from scape._comm.communicator import Communicator
 from torch import nn
@@ -62,7 +63,8 @@ def test_every_epoch_may_end_with_the_first_rank(ranks, options, passes):
     ranks(2, throws, options, passes)
 
 
-def runs_out_within_a_step():
+@on_ranks(2)
+def test_a_rank_may_run_out_between_two_passes():
     model = mlp()
     optimizer = ours(model, RECIPE)
     for _ in range(2):
@@ -79,11 +81,9 @@ def runs_out_within_a_step():
     assert optimizer.report()["step"] == 1 and equal_on_all_ranks(model)
 
 
-def test_a_rank_may_run_out_between_two_passes(ranks):
-    ranks(2, runs_out_within_a_step)
-
-
-def ends_within_a_step(saves):
+@pytest.mark.parametrize("saves", [True, False])
+@on_ranks(2)
+def test_the_last_rank_may_end_between_two_passes(saves):
     model = mlp()
     optimizer = ours(model, RECIPE, overlap_backward=not saves)
     for _ in range(2):
@@ -100,11 +100,6 @@ def ends_within_a_step(saves):
     train(model, optimizer, 2)
     optimizer.deliver()
     assert equal_on_all_ranks(model)
-
-
-@pytest.mark.parametrize("saves", [True, False])
-def test_the_last_rank_may_end_between_two_passes(ranks, saves):
-    ranks(2, ends_within_a_step, saves)
 
 
 class Taught(nn.Module):

@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from checkpointed import Job, are_equal
+from forking import on_ranks
 from scape._state import lone_saves
 from torch.distributed.checkpoint.state_dict import (
     StateDictOptions,
@@ -23,11 +24,12 @@ pytestmark = pytest.mark.gloo_only("the ranks meet in the store")
 FULL = StateDictOptions(full_state_dict=True)
 
 
-def save_alone(root):
+@on_ranks(2)
+def test_a_rank_alone_cannot_save_its_part(tmp_path):
     lone_saves.PATIENCE_SECONDS = 0.2
-    job = Job(root).train(0, 3)
+    job = Job(tmp_path).train(0, 3)
     if dist.get_rank() == 0:
-        torch.save("the last checkpoint", file := root / "checkpoint.pt")
+        torch.save("the last checkpoint", file := tmp_path / "checkpoint.pt")
         for save in partial(torch.save, f=file), pickle.dumps:
             with pytest.raises(RuntimeError, match="only 1 of 2 ranks have saved their state_dict"):
                 save({"optimizer": job.optimizer.state_dict()})
@@ -39,28 +41,28 @@ def save_alone(root):
     if dist.get_rank() == 1:
         parts = state["state"][0]["scape"]
         with pytest.raises(RuntimeError, match="only 1 of 2 ranks have saved their state_dict"):
-            torch.save(type(parts)({**parts}), root / "part.pt")  # as Accelerate rebuilds it
-        assert torch.load(root / "part.pt").keys() == parts.keys()
+            torch.save(type(parts)({**parts}), tmp_path / "part.pt")  # as Accelerate rebuilds it
+        assert torch.load(tmp_path / "part.pt").keys() == parts.keys()
     dist.barrier()
     lone_saves.PATIENCE_SECONDS = 60
     for _ in range(2):
         torch.save(job.train(3, 4).optimizer.state_dict(), io.BytesIO())
 
 
-def test_a_rank_alone_cannot_save_its_part(ranks, tmp_path):
-    ranks(2, save_alone, tmp_path)
-
-
-def save_the_full_state(root, offloads, consolidates):
-    job = Job(root).train(0, 3)
+@pytest.mark.parametrize(
+    ("offloads", "consolidates"), [(False, False), (True, False), (False, True)]
+)
+@on_ranks(2)
+def test_a_full_state_dict_is_whole(tmp_path, offloads, consolidates):
+    job = Job(tmp_path).train(0, 3)
     if consolidates:
         job.optimizer.consolidate_state_dict()
     options = StateDictOptions(full_state_dict=True, cpu_offload=offloads)
     state = get_state_dict(job.model, job.optimizer, options=options)
     if dist.get_rank() == (0 if offloads or consolidates else 1):
-        torch.save(state, root / "full.pt")
+        torch.save(state, tmp_path / "full.pt")
     dist.barrier()
-    resumed, (weights, moments) = Job(root), torch.load(root / "full.pt", weights_only=True)
+    resumed, (weights, moments) = Job(tmp_path), torch.load(tmp_path / "full.pt", weights_only=True)
     if offloads and dist.get_rank():
         weights, moments = {}, {}
     options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=offloads)
@@ -70,19 +72,9 @@ def save_the_full_state(root, offloads, consolidates):
     assert are_equal(resumed.train(3, 5).final_weights(), job.train(3, 5).final_weights())
 
 
-@pytest.mark.parametrize(
-    ("offloads", "consolidates"), [(False, False), (True, False), (False, True)]
-)
-def test_a_full_state_dict_is_whole(ranks, tmp_path, offloads, consolidates):
-    ranks(2, save_the_full_state, tmp_path, offloads, consolidates)
-
-
-def ask_for_a_split_one(root):
-    job = Job(root, sharded=True).train(0, 1)
+@machine.fsdp2_averages
+@on_ranks(2)
+def test_a_split_model_has_no_full_state_dict(tmp_path):
+    job = Job(tmp_path, sharded=True).train(0, 1)
     with pytest.raises(RuntimeError, match="different parts of the model"):
         get_state_dict(job.model, job.optimizer, options=FULL)
-
-
-@machine.fsdp2_averages
-def test_a_split_model_has_no_full_state_dict(ranks, tmp_path):
-    ranks(2, ask_for_a_split_one, tmp_path)

@@ -15,6 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from collective_log import logged
+from forking import on_ranks
 from reference import SPARSE, mlp, ours, train
 from scape._comm.communicator import Communicator
 from scape._comm.host import mailbox
@@ -29,7 +30,9 @@ def agree(group=None, values=(1,)):
     assert all(Communicator(group, torch.device("cpu")).same(values))
 
 
-def exchanges(connections):
+@pytest.mark.parametrize("connections", [1, 4])
+@on_ranks(3)
+def test_exchanges_of_any_length_end_in_any_order_or_are_dropped(connections):
     mailbox.EAGER_BYTES = 20_000
     rank, box = dist.get_rank(), mailbox.mailbox_of(None)
     if connections > 1:
@@ -62,12 +65,8 @@ def exchanges(connections):
     assert not box._started
 
 
-@pytest.mark.parametrize("connections", [1, 4])
-def test_exchanges_of_any_length_end_in_any_order_or_are_dropped(ranks, connections):
-    ranks(3, exchanges, connections)
-
-
-def distances():
+@on_ranks(2)
+def test_ranks_agree_on_whether_they_are_near():
     for limits, expected in (((60, 60), mailbox.NEAR_EAGER_BYTES), ((60, 0), mailbox.EAGER_BYTES)):
         mailbox.NEAR_SECONDS = limits[dist.get_rank()]
         box = mailbox.mailbox_of(dist.new_group())
@@ -75,11 +74,8 @@ def distances():
         assert box.capacity == expected
 
 
-def test_ranks_agree_on_whether_they_are_near(ranks):
-    ranks(2, distances)
-
-
-def shared_group():
+@on_ranks(2)
+def test_optimizers_share_a_group_with_a_scripts_messages_profiler_and_forks():
     rank, models = dist.get_rank(), [mlp(), mlp()]
     optimizers = [ours(model, SPARSE) for model in models]
     for step in range(4):
@@ -96,10 +92,6 @@ def shared_group():
         child.join()
         assert child.exitcode == 0
     assert all(map(torch.equal, *(model.parameters() for model in models)))
-
-
-def test_optimizers_share_a_group_with_a_scripts_messages_profiler_and_forks(ranks):
-    ranks(2, shared_group)
 
 
 def failure(how, all_have_raised):
@@ -147,7 +139,8 @@ def sockets():
     return count
 
 
-def long_all_gathers():
+@on_ranks(3)
+def test_a_long_all_gather_is_direct_and_frees_its_memory_if_dropped():
     mailbox.EAGER_BYTES, mailbox.NEAR_SECONDS = 200, 0
     comm, counts = Communicator(None, torch.device("cpu")), [1000, 10, 3000]
     comm.connect(pairwise=True)
@@ -165,11 +158,8 @@ def long_all_gathers():
         time.sleep(0.01)
 
 
-def test_a_long_all_gather_is_direct_and_frees_its_memory_if_dropped(ranks):
-    ranks(3, long_all_gathers)
-
-
-def life_cycle():
+@on_ranks(2)
+def test_receives_outlast_the_timeout_and_keep_neither_optimizer_nor_group():
     before, model = sockets(), mlp()
     group = dist.new_group(timeout=timedelta(seconds=3))
     optimizer = ours(model, SPARSE, process_group=group, overlap_masks=True)
@@ -183,7 +173,3 @@ def life_cycle():
     dist.destroy_process_group(group)
     del group
     assert sockets() == before
-
-
-def test_receives_outlast_the_timeout_and_keep_neither_optimizer_nor_group(ranks):
-    ranks(2, life_cycle)

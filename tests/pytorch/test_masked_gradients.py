@@ -7,6 +7,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import equal_on_all_ranks, flat, ours, train
 from torch import nn
 
@@ -58,7 +59,9 @@ def stay(name, activation, steps, dtype=torch.float32, options=RECIPE):
     assert equal_on_all_ranks(model)
 
 
-def every_kind_stays():
+@on_host
+@on_ranks(2)
+def test_every_kind_of_mask_keeps_its_weights():
     for name in MASKS:
         stay(name, nn.Tanh, 80)
     stay("half", nn.ReLU, 80)
@@ -66,16 +69,13 @@ def every_kind_stays():
     stay("half", nn.Tanh, 80, options={**RECIPE, "ramp_steps": 0, "overlap_backward": False})
 
 
-@on_host
-def test_every_kind_of_mask_keeps_its_weights(ranks):
-    ranks(2, every_kind_stays)
-
-
 def test_masked_weights_stay_in_the_first_steps(ranks):
     ranks(2, stay, "half", nn.Tanh, 6)
 
 
-def resume():
+@on_host
+@on_ranks(2)
+def test_a_resume_is_bitwise():
     """The checkpoint falls into the steps in which the ReLUs' zeros are still under suspicion."""
     for masked in MASKS["half"], random_mask(0):
         model, twin = network(nn.ReLU, masked), network(nn.ReLU, masked)
@@ -88,8 +88,3 @@ def resume():
             train(*each, range(3, 40), loss)
             each[1].deliver()
         assert torch.equal(flat(model), flat(twin))
-
-
-@on_host
-def test_a_resume_is_bitwise(ranks):
-    ranks(2, resume)

@@ -6,6 +6,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import batch, equal_on_all_ranks, scape_warnings, train
 from test_edited_weights import DAMPED, NODES, OVERLAP
 from torch import nn
@@ -54,7 +55,9 @@ def test_it_trains_without_a_warning(ranks, count, options, steps):
     assert not any(ranks(count, trains, options, steps))
 
 
-def undeclared():
+@pytest.mark.gloo_only("the tables are broadcast like the initial weights")
+@on_ranks(2)
+def test_only_a_declared_table_may_differ():
     model = Recommender()
     with pytest.raises(RuntimeError, match="different '0.0', '0.1'.* pass the model as model="):
         train(model, scape.SparseAdamW(model.parameters(), **DAMPED), 1, Recommender.loss)
@@ -67,12 +70,9 @@ def undeclared():
         train(model, optimizer, 8, Recommender.loss)
 
 
-@pytest.mark.gloo_only("the tables are broadcast like the initial weights")
-def test_only_a_declared_table_may_differ(ranks):
-    ranks(2, undeclared)
-
-
-def sharded():
+@pytest.mark.gloo_only("FSDP2 hides the edit from the optimizer")
+@on_ranks(4)
+def test_with_fsdp2():
     """FSDP2 renormalizes a gathered copy, so the shards stay equal."""
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("between", "within"))
     model = Recommender()
@@ -85,8 +85,3 @@ def sharded():
         optimizer.deliver()
     assert not texts and equal_on_all_ranks(model)
     assert model.loss(0) < 0.8 * Recommender().loss(0)
-
-
-@pytest.mark.gloo_only("FSDP2 hides the edit from the optimizer")
-def test_with_fsdp2(ranks):
-    ranks(4, sharded)

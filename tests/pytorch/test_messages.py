@@ -7,6 +7,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import mlp, ours, train
 from scape._comm.consistency import expect_agreement
 from scape._comm.failures import is_peer_lost
@@ -28,7 +29,8 @@ FAILURES = {
 }
 
 
-def failed_collectives():
+@on_ranks(1)
+def test_only_a_lost_rank_is_blamed_on_another_rank():
     for text, cause in FAILURES.items():
         model = mlp()
         optimizer = ours(model)
@@ -38,10 +40,6 @@ def failed_collectives():
         message = str(caught.value)
         assert cause in message and text in message and message.count("scape") == 1, message
         assert ("another rank" in message) == ("another rank" in cause)
-
-
-def test_only_a_lost_rank_is_blamed_on_another_rank(ranks):
-    ranks(1, failed_collectives)
 
 
 def test_what_scape_knows_counts_before_the_text():
@@ -55,7 +53,8 @@ def test_what_scape_knows_counts_before_the_text():
     assert not is_peer_lost(RuntimeError("DataLoader timed out"), from_script=True)
 
 
-def quoted_errors():
+@on_ranks(2)
+def test_an_error_has_one_prefix():
     prefixes = "", "scape: ", "scape, rank 1: ", "scape::a::b: ", "scape::load [rank 1 of 2]: "
     for prefix in prefixes:
         error = RuntimeError(f"{prefix}bad: use scape.GradScaler") if dist.get_rank() else None
@@ -65,10 +64,6 @@ def quoted_errors():
     with pytest.raises(ValueError, match="density") as caught:
         ours(mlp(), density=2.0)
     assert str(caught.value).count("scape") == 1
-
-
-def test_an_error_has_one_prefix(ranks):
-    ranks(2, quoted_errors)
 
 
 def disagreements():

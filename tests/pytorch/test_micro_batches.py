@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.fsdp
 from collective_log import logged
+from forking import on_ranks
 from reference import (
     CLOSE,
     DENSE,
@@ -119,7 +120,9 @@ def test_any_division_gives_the_weights_of_the_whole_batch(ranks, count, options
     ranks(count, any_division, options)
 
 
-def discarded_batches(options):
+@pytest.mark.parametrize("options", [{"delay": 1}, {}], ids=str)
+@on_ranks(2)
+def test_a_discarded_batch_does_not_scale_an_ordinary_step(options):
     model, twin = mlp(), mlp()
     # With this eps, the update is proportional to the gradient's scale.
     optimizer, adamw = ours(model, eps=1.0, **options), theirs(twin, eps=1.0)
@@ -191,12 +194,9 @@ def discarded_batches(options):
     assert division_of(optimizer) == [6, 2]
 
 
-@pytest.mark.parametrize("options", [{"delay": 1}, {}], ids=str)
-def test_a_discarded_batch_does_not_scale_an_ordinary_step(ranks, options):
-    ranks(2, discarded_batches, options)
-
-
-def partial_passes(options):
+@pytest.mark.parametrize("options", [{"overlap_backward": True}, {}], ids=str)
+@on_ranks(2)
+def test_a_later_pass_is_refused_whichever_parameter_it_reaches(options):
     for index in range(4):
         model = mlp()
         follower = ours(model, params=[model[0].weight], **options)
@@ -211,12 +211,8 @@ def partial_passes(options):
             optimizer.step()
 
 
-@pytest.mark.parametrize("options", [{"overlap_backward": True}, {}], ids=str)
-def test_a_later_pass_is_refused_whichever_parameter_it_reaches(ranks, options):
-    ranks(2, partial_passes, options)
-
-
-def with_fsdp2():
+@on_ranks(4)
+def test_the_ranks_of_an_fsdp2_group_get_equally_many():
     mesh = dist.device_mesh.init_device_mesh(
         machine.device().type, (2, 2), mesh_dim_names=("between", "within")
     )
@@ -236,11 +232,8 @@ def with_fsdp2():
         optimizer.micro_batches(7)
 
 
-def test_the_ranks_of_an_fsdp2_group_get_equally_many(ranks):
-    ranks(4, with_fsdp2)
-
-
-def with_other_splits():
+@on_ranks(4)
+def test_pipeline_stages_and_experts():
     mesh = dist.device_mesh.init_device_mesh(machine.device().type, (2, 2))
     outer, inner = mesh.get_group(0), mesh.get_group(1)
     # Two pipeline stages, here with the same layers, get the same indices.
@@ -265,11 +258,8 @@ def with_other_splits():
     assert gap(model[2], twin[2]) < CLOSE
 
 
-def test_pipeline_stages_and_experts(ranks):
-    ranks(4, with_other_splits)
-
-
-def other_parameters():
+@on_ranks(2)
+def test_other_parameters_get_the_same_scale():
     """A second optimizer's parameters and rank-local ones get the step's scale too."""
     model, twin = mlp(), mlp()
     sgd, twin_sgd = (torch.optim.SGD(each[0].parameters(), 0.5) for each in (model, twin))
@@ -288,11 +278,9 @@ def other_parameters():
     assert gap(model, twin) < CLOSE
 
 
-def test_other_parameters_get_the_same_scale(ranks):
-    ranks(2, other_parameters)
-
-
-def second_with_own_passes(options):
+@pytest.mark.parametrize("options", [{"overlap_backward": True}, {"max_grad_norm": 1e6}], ids=str)
+@on_ranks(2)
+def test_a_second_optimizer_divides_only_the_passes_of_a_loop(options):
     model, twin = mlp(), mlp()
     sgd, twin_sgd = (torch.optim.SGD(each[0].parameters(), 0.5) for each in (model, twin))
     optimizer = ours(model, params=model[2].parameters(), lr=0.0, **options)
@@ -308,11 +296,6 @@ def second_with_own_passes(options):
         for each in sgd, twin_sgd:
             each.step(), each.zero_grad()
         assert gap(model[0], twin[0]) < CLOSE
-
-
-@pytest.mark.parametrize("options", [{"overlap_backward": True}, {"max_grad_norm": 1e6}], ids=str)
-def test_a_second_optimizer_divides_only_the_passes_of_a_loop(ranks, options):
-    ranks(2, second_with_own_passes, options)
 
 
 def idle_first_rank():
@@ -346,18 +329,18 @@ def trained(shares, options, **more):
     return model
 
 
-def shares_reach_the_engine():
+@on_ranks(2)
+def test_the_bases_of_an_idle_rank_are_learnt():
     # At density 1, only the bases could tell which rank has computed the batch.
     damped = {**DENSE, "damping": 8, "delay": 1, "overlap_backward": True}
     first, second = trained([1, 0], damped), trained([0, 1], damped)
     assert gap(first, second) < CLOSE < 1e-3 < gap(first, trained([1, 0], damped, damping=0))
 
 
-def test_the_bases_of_an_idle_rank_are_learnt(ranks):
-    ranks(2, shares_reach_the_engine)
-
-
-def follows_speeds(options):
+@pytest.mark.gloo_only("it replaces the host's clock")
+@pytest.mark.parametrize("options", [RECIPE, {}], ids=str)
+@on_ranks(2)
+def test_the_division_follows_the_speeds(options):
     clock = SimpleNamespace(now=0.0, perf_counter=lambda: clock.now)
     stopwatch.time, model = clock, mlp()
     optimizer, steps = ours(model, options), itertools.count()
@@ -385,18 +368,14 @@ def follows_speeds(options):
     assert equal_on_all_ranks(model)
 
 
-@pytest.mark.gloo_only("it replaces the host's clock")
-@pytest.mark.parametrize("options", [RECIPE, {}], ids=str)
-def test_the_division_follows_the_speeds(ranks, options):
-    ranks(2, follows_speeds, options)
-
-
 def set_sync_debug_mode(mode):
     if machine.on_gpu():
         torch.cuda.set_sync_debug_mode(mode)
 
 
-def adds_nothing(transport):
+@pytest.mark.parametrize("transport", [None, "host"])
+@on_ranks(2)
+def test_measuring_adds_no_collective_and_no_synchronization(transport):
     model = mlp()
     optimizer, x = ours(model, RECIPE, transport=transport), torch.ones(32, device=machine.device())
 
@@ -418,12 +397,8 @@ def adds_nothing(transport):
     assert collectives(4, lambda: optimizer.micro_batches(2), on_sync) == 2 * plain > 0
 
 
-@pytest.mark.parametrize("transport", [None, "host"])
-def test_measuring_adds_no_collective_and_no_synchronization(ranks, transport):
-    ranks(2, adds_nothing, transport)
-
-
-def refusals():
+@on_ranks(2)
+def test_refusals():
     model = mlp()
     optimizer = ours(model, overlap_backward=True)
     for count, shares, text in [
@@ -458,7 +433,3 @@ def refusals():
     synced = nn.SyncBatchNorm(4).to(machine.device())
     with pytest.raises(ValueError, match="SyncBatchNorm"):
         ours(synced).micro_batches(4)
-
-
-def test_refusals(ranks):
-    ranks(2, refusals)

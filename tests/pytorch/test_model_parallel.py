@@ -6,6 +6,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from forking import on_ranks
 from reference import (
     CLOSE,
     SPARSE,
@@ -120,7 +121,8 @@ def test_tensor_and_sequence_parallelism_have_one_norm_and_skip(ranks, tmp_path,
     ranks(4 * fsdp, tensor_parallel, tmp_path, fsdp)
 
 
-def pipeline(folder):
+@on_ranks(4)
+def test_pipeline_stages_share_norm_and_skip_and_keep_their_groups(tmp_path):
     mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("replicas", "stages"))
     replica, index = mesh.get_coordinate()
     stages, replicas = mesh["stages"].get_group(), mesh["replicas"].get_group()
@@ -152,24 +154,22 @@ def pipeline(folder):
     # Both stages save under the same keys, of which the checkpoint keeps one value each.
     own = {"lr": 0.1 + index, "weight_decay": 0.2 + index, "betas": (0.5, 0.5 + index / 4)}
     optimizer.param_groups[0].update(own)
-    dcp.save({"optimizer": optimizer}, checkpoint_id=folder)
+    dcp.save({"optimizer": optimizer}, checkpoint_id=tmp_path)
     _, resumed = make(pipeline_group=stages)
     with no_warning():
-        dcp.load({"optimizer": resumed}, checkpoint_id=folder)
+        dcp.load({"optimizer": resumed}, checkpoint_id=tmp_path)
     assert own.items() <= resumed.param_groups[0].items()
     with one_warning("pass pipeline_group"):
         _, resumed = make()
-    dcp.load({"optimizer": resumed}, checkpoint_id=folder)
+    dcp.load({"optimizer": resumed}, checkpoint_id=tmp_path)
     assert own.items() <= resumed.param_groups[0].items()
     with pytest.raises(ValueError, match="share more than this rank"):
         make(pipeline_group=replicas)
 
 
-def test_pipeline_stages_share_norm_and_skip_and_keep_their_groups(ranks, tmp_path):
-    ranks(4, pipeline, tmp_path)
-
-
-def fsdp2_misuse(folder):
+@machine.fsdp2_averages
+@on_ranks(4)
+def test_fsdp2_left_on_swapped_in_or_resharded(tmp_path):
     mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("replicas", "fsdp"))
     group = mesh["replicas"].get_group()
     model = fully_shard(mlp(), mesh=mesh)
@@ -191,12 +191,7 @@ def fsdp2_misuse(folder):
     train(twin, theirs(twin), 3)
     assert gap(model, twin) < CLOSE < gap(model, mlp())
 
-    dcp.save({"optimizer": optimizer}, checkpoint_id=folder)
+    dcp.save({"optimizer": optimizer}, checkpoint_id=tmp_path)
     model = fully_shard(mlp(), mesh=mesh["fsdp"], shard_placement_fn=lambda p: Shard(p.dim() - 1))
     with pytest.raises(ValueError, match="'0.weight' was saved with .* along 0 and has .* along 1"):
-        dcp.load({"optimizer": ours(model, process_group=group)}, checkpoint_id=folder)
-
-
-@machine.fsdp2_averages
-def test_fsdp2_left_on_swapped_in_or_resharded(ranks, tmp_path):
-    ranks(4, fsdp2_misuse, tmp_path)
+        dcp.load({"optimizer": ours(model, process_group=group)}, checkpoint_id=tmp_path)

@@ -10,6 +10,7 @@ import scape
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from forking import on_ranks
 from reference import (
     CLOSE,
     DENSE,
@@ -82,7 +83,12 @@ def test_dense_training_is_adamws(ranks, options):
     ranks(4 if "ranks_per_node" in options else 3, like_adamw, options)
 
 
-def others_keep_their_state(options):
+@on_host
+@pytest.mark.parametrize(
+    "options", [RECOMMENDED, {"density": 0.1, "ramp_steps": 4, "delay": 1, "block_length": 8}]
+)
+@on_ranks(2)
+def test_the_other_parameters_keep_their_state(options):
     model = head_only()
     model[0].bfloat16()  # The new parameters need an engine of their own.
     optimizer = ours(model, options, [*model[2].parameters(), *model[0].parameters()])
@@ -104,14 +110,6 @@ def others_keep_their_state(options):
         optimizer.deliver()
     assert optimizer.report()["step"] == 13
     assert gap(model[0], start) > 0 and equal_on_all_ranks(model)
-
-
-@on_host
-@pytest.mark.parametrize(
-    "options", [RECOMMENDED, {"density": 0.1, "ramp_steps": 4, "delay": 1, "block_length": 8}]
-)
-def test_the_other_parameters_keep_their_state(ranks, options):
-    ranks(2, others_keep_their_state, options)
 
 
 def resumes(options, saved_at=(2, 3, 4), steps=6):
@@ -299,7 +297,10 @@ def test_scripts(ranks, tmp_path, case):
     ranks(2, case, tmp_path / "state")
 
 
-def sharded():
+@on_host
+@machine.fsdp2_averages
+@on_ranks(4)
+def test_with_fsdp2():
     mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
 
     def run(options, everything):
@@ -325,12 +326,6 @@ def sharded():
     for everything in True, False:  # The head may be plain, so that the backbone brings the mesh.
         assert gap(run({**DENSE, "max_grad_norm": 0.1}, everything), expected) < CLOSE
         run(RECOMMENDED if everything else DAMPED, everything)
-
-
-@on_host
-@machine.fsdp2_averages
-def test_with_fsdp2(ranks):
-    ranks(4, sharded)
 
 
 def final_losses():

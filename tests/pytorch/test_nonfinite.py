@@ -8,6 +8,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import DENSE, SPARSE, equal_on_all_ranks, flat, loss, mlp, scape_warnings
 from regrouping import Member, everyone, fails
 from scape import _frameworks
@@ -50,7 +51,8 @@ def state_of(member):
     return member.optimizer._replica.parameter_sets[0].engine.float_state()
 
 
-def repairs():
+@on_ranks(3)
+def test_regroup_gives_a_damaged_rank_sound_weights_and_keeps_its_moments():
     member, rank = started({}), dist.get_rank()
     for victim, value, leaves, text in (
         (0, math.nan, False, "has an Inf or a NaN in 'spare'"),
@@ -69,11 +71,8 @@ def repairs():
         member.compare(result.members, moments)
 
 
-def test_regroup_gives_a_damaged_rank_sound_weights_and_keeps_its_moments(ranks):
-    ranks(3, repairs)
-
-
-def leaves_with_damaged_state():
+@on_ranks(2)
+def test_neither_a_leaver_nor_a_ruined_run_passes_on_a_nan():
     member, is_victim = started({}), dist.get_rank() == 0
     for values in state_of(member).values() if is_victim else ():
         values[::7] = math.nan
@@ -89,11 +88,8 @@ def leaves_with_damaged_state():
     assert flat(member.model).isfinite().all() == is_victim
 
 
-def test_neither_a_leaver_nor_a_ruined_run_passes_on_a_nan(ranks):
-    ranks(2, leaves_with_damaged_state)
-
-
-def steps_with_damaged_state():
+@on_ranks(2)
+def test_a_step_keeps_damaged_moments_and_residuals_from_the_weights():
     for options in {}, {**MODES["both"], "max_grad_norm": 1.0}:
         member = started(options)
         for name, values in state_of(member).items() if dist.get_rank() == 0 else ():
@@ -102,10 +98,6 @@ def steps_with_damaged_state():
         member.train(3)
         member.optimizer.deliver()
         member.compare([0, 1])
-
-
-def test_a_step_keeps_damaged_moments_and_residuals_from_the_weights(ranks):
-    ranks(2, steps_with_damaged_state)
 
 
 def until_change(member, most, factor=1.0, scaler=None):
@@ -149,7 +141,9 @@ def test_a_watched_step_sends_no_damaged_weight(ranks, mode):
     ranks(2, hidden_damage, MODES[mode])
 
 
-def harmless_or_finite():
+@pytest.mark.gloo_only("decided on the host")
+@on_ranks(3)
+def test_diverged_weights_are_mended_and_a_nan_of_all_is_left():
     member = started({}, watched=True)
     member.model.spare.data[3] += dist.get_rank() == 0
     assert until_change(member, 1)
@@ -163,12 +157,8 @@ def harmless_or_finite():
     assert member.optimizer.report()["skipped_steps"] == 1
 
 
-@pytest.mark.gloo_only("decided on the host")
-def test_diverged_weights_are_mended_and_a_nan_of_all_is_left(ranks):
-    ranks(3, harmless_or_finite)
-
-
-def damaged_buffer():
+@on_ranks(2)
+def test_the_broadcast_of_buffers_leaves_a_nan_out():
     member = started(DENSE)
     if dist.get_rank() == 0:
         member.model.seen[1] = math.nan
@@ -180,10 +170,6 @@ def damaged_buffer():
     member.train(1)
     assert equal_on_all_ranks(member.model.seen[2:])
     assert everyone(bool(member.model.seen.isfinite().all())) == [False, True]
-
-
-def test_the_broadcast_of_buffers_leaves_a_nan_out(ranks):
-    ranks(2, damaged_buffer)
 
 
 def sick_gradient(options):

@@ -9,6 +9,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import (
     ADAM,
     CLOSE,
@@ -38,7 +39,8 @@ def groups(model, **first):
     return [{"params": model[0].parameters(), **first}, {"params": model[2].parameters()}]
 
 
-def own_options():
+@on_ranks(2)
+def test_a_group_has_its_own_betas_eps_and_direction():
     for options in {"betas": (0.5, 0.999), "eps": 1e-3}, {"maximize": True, "name": "label"}:
         a, b = mlp(), mlp()
         with no_warning():
@@ -52,11 +54,8 @@ def own_options():
     assert gap(a, b) < CLOSE
 
 
-def test_a_group_has_its_own_betas_eps_and_direction(ranks):
-    ranks(2, own_options)
-
-
-def cycled_momentum():
+@on_ranks(2)
+def test_a_scheduler_may_change_the_betas():
     models = mlp(), mlp()
     for model, make in zip(models, (ours, theirs)):
         optimizer = make(model)
@@ -67,11 +66,9 @@ def cycled_momentum():
     assert gap(*models) < CLOSE
 
 
-def test_a_scheduler_may_change_the_betas(ranks):
-    ranks(2, cycled_momentum)
-
-
-def torch_keywords():
+@pytest.mark.gloo_only("the keywords do not depend on the device")
+@on_ranks(2)
+def test_every_keyword_of_adamw_is_accepted():
     def trained(**keywords):
         model = mlp()
         optimizer = ours(model, {"damping": 8, "delay": 1}, **keywords)
@@ -94,12 +91,8 @@ def torch_keywords():
         scape.SparseAdamW.from_optimizer(theirs(twin), maximize=True)
 
 
-@pytest.mark.gloo_only("the keywords do not depend on the device")
-def test_every_keyword_of_adamw_is_accepted(ranks):
-    ranks(2, torch_keywords)
-
-
-def ignored_options():
+@on_ranks(2)
+def test_other_options_are_named():
     arguments = {*scape.SparseAdamW.__init__.__kwdefaults__} - {"damping", "density", "model"}
     assert arguments == {*scape._model.options.OPTIMIZER_ONLY, *scape._model.options.TORCH_FLAGS}
     model = mlp()
@@ -120,11 +113,8 @@ def ignored_options():
             ours(model, lag=lag)
 
 
-def test_other_options_are_named(ranks):
-    ranks(2, ignored_options)
-
-
-def densities():
+@on_ranks(2)
+def test_a_group_has_a_density_that_may_change():
     raise_at_once()
 
     def density(first, second):
@@ -146,11 +136,9 @@ def densities():
     assert optimizer.report()["step"] == 9 and equal_on_all_ranks(model)
 
 
-def test_a_group_has_a_density_that_may_change(ranks):
-    ranks(2, densities)
-
-
-def differing_hyperparameters(options):
+@pytest.mark.parametrize("options", [{}, {"damping": 4, "delay": 1}, {"overlap_backward": True}])
+@on_ranks(2)
+def test_hyperparameters_that_differ_in_one_step_raise(options):
     raise_at_once()
     for option, factor in ("lr", 0.5), ("weight_decay", 0), ("eps", 2), ("lr", 0):
         model = mlp()
@@ -164,12 +152,8 @@ def differing_hyperparameters(options):
             optimizer.deliver() if factor else train(model, optimizer, [6])
 
 
-@pytest.mark.parametrize("options", [{}, {"damping": 4, "delay": 1}, {"overlap_backward": True}])
-def test_hyperparameters_that_differ_in_one_step_raise(ranks, options):
-    ranks(2, differing_hyperparameters, options)
-
-
-def cleared_state():
+@on_ranks(2)
+def test_removing_entries_of_the_state_resets_parameters():
     models = mlp(), mlp()
     for model, make in zip(models, (ours, theirs)):
         optimizer = make(model, eps=1e-4)
@@ -190,11 +174,8 @@ def cleared_state():
         assert gap(model, before) == 0  # neither momentum nor residual is left
 
 
-def test_removing_entries_of_the_state_resets_parameters(ranks):
-    ranks(2, cleared_state)
-
-
-def changing_max_grad_norm():
+@on_ranks(2)
+def test_max_grad_norm_may_change_between_steps():
     a, b = mlp(), mlp()
     sparse, dense = ours(a), theirs(b)
     for step, most in enumerate([None, 0.05, math.inf, 0.1, None]):
@@ -211,11 +192,8 @@ def changing_max_grad_norm():
     assert gap(a, b) < CLOSE
 
 
-def test_max_grad_norm_may_change_between_steps(ranks):
-    ranks(2, changing_max_grad_norm)
-
-
-def lag_and_offload():
+@on_ranks(2)
+def test_lag_and_offload_residual():
     ends = {}
     for lag, offload in (0, False), (1, False), (1, True), (2, True):
         model, twin = mlp(), mlp()
@@ -235,11 +213,11 @@ def lag_and_offload():
         ours(twin, SPARSE).load_state_dict(optimizer.state_dict())
 
 
-def test_lag_and_offload_residual(ranks):
-    ranks(2, lag_and_offload)
-
-
-def master_weights(dtypes):
+@pytest.mark.parametrize(
+    "dtypes", [[torch.bfloat16], [torch.float16, torch.float32, torch.bfloat16, torch.float32]]
+)
+@on_ranks(2)
+def test_16_bit_weights_follow_float32_master_weights(dtypes):
     """The reference is AdamW on float32 copies, from the same 16-bit gradients."""
     torch.manual_seed(0)
     params = [
@@ -270,14 +248,8 @@ def master_weights(dtypes):
     assert sparse.report()["skipped"] and gap(params, before) == 0
 
 
-@pytest.mark.parametrize(
-    "dtypes", [[torch.bfloat16], [torch.float16, torch.float32, torch.bfloat16, torch.float32]]
-)
-def test_16_bit_weights_follow_float32_master_weights(ranks, dtypes):
-    ranks(2, master_weights, dtypes)
-
-
-def scaled_float16():
+@on_ranks(2)
+def test_float16_gradients_are_unscaled_in_float32():
     """Unscaled, the gradient is below float16's range."""
     weight = torch.nn.Parameter(torch.zeros(8, 8, dtype=torch.float16, device=machine.device()))
     optimizer = scape.SparseAdamW([weight], 0.25, eps=1e-12, max_grad_norm=math.inf, **DENSE)
@@ -288,18 +260,11 @@ def scaled_float16():
     assert gap(weight, torch.full_like(weight, -0.25)) < 1e-3
 
 
-def test_float16_gradients_are_unscaled_in_float32(ranks):
-    ranks(2, scaled_float16)
-
-
-def buckets_alone():
+@on_ranks(2)
+def test_buckets_alone_give_the_bits_of_the_overlap():
     def after(**options):
         train(model := mlp(), ours(model, SPARSE, **options), 6)
         return model
 
     assert gap(after(buckets=3), after(buckets=3, overlap_backward=True)) == 0
     assert gap(after(buckets=3), after()) > 0
-
-
-def test_buckets_alone_give_the_bits_of_the_overlap(ranks):
-    ranks(2, buckets_alone)

@@ -9,6 +9,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import (
     CLOSE,
     DENSE,
@@ -40,7 +41,8 @@ def final_weights(script, options=RECIPE):
     return flat(model)
 
 
-def gradients_as_in_torch():
+@on_ranks(2)
+def test_a_script_may_read_change_accumulate_and_discard_gradients():
     def careful(model, optimizer):
         for step in range(5):
             (loss(model, step) / 2).backward()
@@ -67,11 +69,8 @@ def gradients_as_in_torch():
     assert torch.equal(final_weights(careful), final_weights(busy))
 
 
-def test_a_script_may_read_change_accumulate_and_discard_gradients(ranks):
-    ranks(2, gradients_as_in_torch)
-
-
-def sharpness_aware():
+@on_ranks(2)
+def test_two_passes_per_step_match_adamw_or_are_refused_with_the_overlap():
     def script(model, optimizer, step):
         for i in range(3):
             loss(model, i).backward()
@@ -95,11 +94,11 @@ def sharpness_aware():
     assert gap(model, twin) < CLOSE
 
 
-def test_two_passes_per_step_match_adamw_or_are_refused_with_the_overlap(ranks):
-    ranks(2, sharpness_aware)
-
-
-def skipped_batches(options, unscales):
+@pytest.mark.parametrize(
+    "options, unscales", [({}, False), (OVERLAP, True), ({**OVERLAP, "delay": 0}, False)], ids=str
+)
+@on_ranks(2)
+def test_a_batch_that_the_scaler_skipped_never_reaches_the_weights(options, unscales):
     """Only rank 1 overflows, and the batch of rank 0 in that step must leave no trace."""
 
     def script(other_batch, model, optimizer):
@@ -121,23 +120,13 @@ def skipped_batches(options, unscales):
     assert torch.equal(first, second) and first.isfinite().all()
 
 
-@pytest.mark.parametrize(
-    "options, unscales", [({}, False), (OVERLAP, True), ({**OVERLAP, "delay": 0}, False)], ids=str
-)
-def test_a_batch_that_the_scaler_skipped_never_reaches_the_weights(ranks, options, unscales):
-    ranks(2, skipped_batches, options, unscales)
-
-
-def overflows_everywhere():
+@on_ranks(2)
+def test_gradients_that_are_all_nan_do_not_count_as_averaged():
     optimizer = ours(model := mlp(), RECIPE)
     (loss(model, 0) * math.nan).backward()
     with no_warning():
         optimizer.step()
     assert optimizer.report()["skipped"]
-
-
-def test_gradients_that_are_all_nan_do_not_count_as_averaged(ranks):
-    ranks(2, overflows_everywhere)
 
 
 def leftover_clipping():
@@ -163,7 +152,9 @@ def test_clipping_of_a_ranks_own_gradients_is_refused(ranks, count):
     ranks(count, leftover_clipping)
 
 
-def last_edits(end):
+@pytest.mark.parametrize("end", ["deliver", "flush"])
+@on_ranks(2)
+def test_the_last_update_leaves_an_edited_tensor_alone(end):
     def prune(model):
         model[0].weight.data[:, ::2] = 0
 
@@ -196,12 +187,8 @@ def last_edits(end):
     assert equal_on_all_ranks(model)
 
 
-@pytest.mark.parametrize("end", ["deliver", "flush"])
-def test_the_last_update_leaves_an_edited_tensor_alone(ranks, end):
-    ranks(2, last_edits, end)
-
-
-def restarted_adapter():
+@on_ranks(2)
+def test_removing_a_state_cancels_the_pending_update():
     """As in ReLoRA, the script zeroes a matrix and removes its state."""
     for options, resumes in ({}, False), ({}, True), (OVERLAP, False):
         optimizer = ours(model := mlp(), RECIPE, **options)
@@ -216,10 +203,6 @@ def restarted_adapter():
         assert not model[2].weight.any() and gap(model[0], before) > 0
         optimizer.deliver()
         assert model[2].weight.any() and equal_on_all_ranks(model)
-
-
-def test_removing_a_state_cancels_the_pending_update(ranks):
-    ranks(2, restarted_adapter)
 
 
 def pruning_by_gradients(averages):
@@ -238,14 +221,11 @@ def pruning_by_gradients(averages):
     assert equal_on_all_ranks(model)
 
 
-def edits_by_gradients():
+@on_ranks(2)
+def test_an_edit_by_local_gradients_is_refused_with_the_way_out():
     pruning_by_gradients(averages=True)
     with pytest.raises(RuntimeError, match="different '0.bias'.*own gradients.*all_reduce"):
         pruning_by_gradients(averages=False)
-
-
-def test_an_edit_by_local_gradients_is_refused_with_the_way_out(ranks):
-    ranks(2, edits_by_gradients)
 
 
 def unseeded():
@@ -254,7 +234,8 @@ def unseeded():
     return model.to(machine.device())
 
 
-def without_the_model():
+@on_ranks(2)
+def test_frozen_parameters_are_equal_or_refused_without_the_model():
     model = unseeded()
     train(model, optimizer := scape.SparseAdamW(model.parameters(), **RECIPE), 3)
     optimizer.deliver()
@@ -264,7 +245,3 @@ def without_the_model():
         scape.SparseAdamW(model[1].parameters(), **RECIPE)
     ours(model, RECIPE, model[1].parameters())
     assert equal_on_all_ranks(model)
-
-
-def test_frozen_parameters_are_equal_or_refused_without_the_model(ranks):
-    ranks(2, without_the_model)

@@ -14,6 +14,7 @@ import small_model
 import torch
 import torch.distributed as dist
 from collective_log import logged
+from forking import on_ranks
 from reference import (
     DENSE,
     SPARSE,
@@ -271,7 +272,9 @@ def audits_freed_gradients():
         train(model, ours(model, **OVERLAP), 1, partial(loss, rank=0))
 
 
-def on_two_ranks():
+@pytest.mark.core
+@on_ranks(2)
+def test_on_two_ranks():
     with no_warning():
         is_ddp_with_accumulation()
         checkpointed(reentrant=True)
@@ -285,11 +288,6 @@ def on_two_ranks():
         resumes_after_a_change_of_density()
         with_a_bfloat16_residual()
     audits_freed_gradients()
-
-
-@pytest.mark.core
-def test_on_two_ranks(ranks):
-    ranks(2, on_two_ranks)
 
 
 def with_fsdp2():
@@ -318,16 +316,15 @@ def with_fsdp2():
     dist.barrier(dist.new_group())
 
 
-def on_four_ranks():
+@on_ranks(4)
+def test_with_nodes_and_with_fsdp2():
     is_ddp_with_accumulation(ranks_per_node=2)
     with_fsdp2()
 
 
-def test_with_nodes_and_with_fsdp2(ranks):
-    ranks(4, on_four_ranks)
-
-
-def more_with_nodes():
+@pytest.mark.slow
+@on_ranks(4)
+def test_more_with_nodes():
     is_ddp_with_accumulation(ranks_per_node=4)
     in_any_order(ranks_per_node=2)
     with_a_late_nan(ranks_per_node=2)
@@ -342,11 +339,8 @@ def more_with_nodes():
 
 
 @pytest.mark.slow
-def test_more_with_nodes(ranks):
-    ranks(4, more_with_nodes)
-
-
-def beside_a_collective_of_the_model():
+@on_ranks(2)
+def test_a_waiting_worker_does_not_block_the_backward_pass():
     """Rank 0's worker waits for rank 1, which lacks a gradient and waits in its backward pass."""
     scape._step.worker.QUEUED_BYTES = scape._step.gradient_queue.BATCH_BYTES = 1
     model = nn.Sequential(*mlp(), *mlp(), *mlp())
@@ -366,8 +360,3 @@ def beside_a_collective_of_the_model():
         with model[0].weight.register_hook(meet):
             train(model[:6] if dist.get_rank() else model, optimizer, [1])
     assert time.monotonic() - start < 30 and equal_on_all_ranks(model)
-
-
-@pytest.mark.slow
-def test_a_waiting_worker_does_not_block_the_backward_pass(ranks):
-    ranks(2, beside_a_collective_of_the_model)

@@ -14,6 +14,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import SPARSE, batch, flat, gap, loss, mlp, ours, theirs, train
 from torch import nn
 from torch.utils.checkpoint import checkpoint
@@ -128,17 +129,14 @@ def rebuilt_before_the_first_step():
     assert gap(model, twin) < 1e-6
 
 
-def refusals():
+@on_ranks(2)
+def test_refusals():
     replaced()
     bad_arguments()
     between_backward_and_step()
     rebuilt_before_the_first_step()
     more_gradients_than_before()
     with_an_unknown_scale()
-
-
-def test_refusals(ranks):
-    ranks(2, refusals)
 
 
 def fork_and_lose_a_rank():

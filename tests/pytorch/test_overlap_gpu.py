@@ -12,6 +12,7 @@ import scape
 import torch
 import torch.distributed as dist
 from collective_log import logged
+from forking import on_ranks
 from reference import SPARSE, mlp, ours, train
 from scape._comm import grouped
 from torch import nn
@@ -99,13 +100,10 @@ def reuses_them_in_a_node():
         optimizer.step()
 
 
-def nodes():
+@on_ranks(2)
+def test_a_node_frees_the_gradients_of_micro_batches():
     reuses_them_in_a_node()
     is_bitwise_the_cpu(ranks_per_node=2)
-
-
-def test_a_node_frees_the_gradients_of_micro_batches(ranks):
-    ranks(2, nodes)
 
 
 def groups_what_starts_together():
@@ -133,7 +131,8 @@ def test_streams(ranks):
     ranks(2, streams)
 
 
-def sends_a_large_bucket_early():
+@on_ranks(2)
+def test_a_large_bucket_is_sent_before_the_last_gradient():
     """The two buckets' messages together just exceed what may share an all-to-all."""
     weights = [nn.Parameter(torch.ones(rows, 512, device=machine.device())) for rows in (8, 1024)]
     optimizer = ours(None, params=weights, overlap_backward=True, buckets=2)
@@ -145,10 +144,6 @@ def sends_a_large_bucket_early():
         sum(p.sum() * dist.get_rank() for p in weights).backward()
     optimizer.step()
     assert "all_to_all_single" in early
-
-
-def test_a_large_bucket_is_sent_before_the_last_gradient(ranks):
-    ranks(2, sends_a_large_bucket_early)
 
 
 def agrees_in_the_message_of_the_norm():
@@ -167,7 +162,8 @@ def test_the_agreement_takes_no_trip_of_its_own(ranks):
     assert ranks(2, agrees_in_the_message_of_the_norm) == [[4, 4]] * 2
 
 
-def frees_its_memory():
+@on_ranks(2)
+def test_a_deleted_optimizer_frees_its_memory():
     for options, in_step in ({}, False), (OVERLAP, False), (OVERLAP, True):
         model = nn.Linear(128, 128).to(machine.device())
         optimizer = ours(model, SPARSE, **options)
@@ -186,11 +182,8 @@ def frees_its_memory():
         assert torch.cuda.memory_allocated() <= left, (options, in_step)
 
 
-def test_a_deleted_optimizer_frees_its_memory(ranks):
-    ranks(2, frees_its_memory)
-
-
-def refuses_a_capture():
+@on_ranks(1)
+def test_a_captured_step_is_refused():
     for options in {}, OVERLAP:
         model, x = mlp(), torch.ones(2, 32, device=machine.device())
         optimizer = ours(model, SPARSE, **options)
@@ -207,7 +200,3 @@ def refuses_a_capture():
         model.zero_grad()
         train(model, optimizer, 1)
         assert optimizer.report()["step"] == 2
-
-
-def test_a_captured_step_is_refused(ranks):
-    ranks(1, refuses_a_capture)

@@ -9,6 +9,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import (
     CLOSE,
     SPARSE,
@@ -332,7 +333,8 @@ def checkpoints_keep_the_overlap():
     assert sent == [False, True, True]
 
 
-def passes_that_end_early():
+@on_ranks(2)
+def test_passes_that_end_early():
     with no_warning():
         after_a_failed_pass()
         after_a_pass_that_failed_before_any_gradient()
@@ -341,11 +343,8 @@ def passes_that_end_early():
         anew_after_uneven_failures()
 
 
-def test_passes_that_end_early(ranks):
-    ranks(2, passes_that_end_early)
-
-
-def what_scripts_do_to_gradients():
+@on_ranks(2)
+def test_what_scripts_do_to_gradients():
     with no_warning():
         using_what_is_gone()
         clearing_what_has_no_gradient_yet()
@@ -356,11 +355,9 @@ def what_scripts_do_to_gradients():
         checkpoints_keep_the_overlap()
 
 
-def test_what_scripts_do_to_gradients(ranks):
-    ranks(2, what_scripts_do_to_gradients)
-
-
-def with_compiled_autograd():
+@pytest.mark.gloo_only("the hooks are the same on GPUs, and compiling takes long")
+@on_ranks(2)
+def test_compiled_autograd():
     """It runs none of autograd's final callbacks."""
 
     def script(model, optimizer, step):
@@ -374,11 +371,6 @@ def with_compiled_autograd():
 
     with torch._dynamo.config.patch(compiled_autograd=True), no_warning():
         like_adamw(script)
-
-
-@pytest.mark.gloo_only("the hooks are the same on GPUs, and compiling takes long")
-def test_compiled_autograd(ranks):
-    ranks(2, with_compiled_autograd)
 
 
 @pytest.mark.gpu_only

@@ -6,6 +6,7 @@ import weakref
 import machine
 import pytest
 import torch
+from forking import on_ranks
 from reference import CLOSE, SPARSE, flat, gap, loss, mlp, ours, theirs, train
 from scape._step import sketch
 from torch import nn
@@ -36,7 +37,9 @@ def leave_gaps(p, _):
     p.data = p.data.repeat_interleave(2, 1)[:, ::2]
 
 
-def changed_data(ranks_per_node):
+@pytest.mark.parametrize("ranks_per_node", [1, 2])
+@on_ranks(2)
+def test_a_script_may_replace_the_data_of_parameters(ranks_per_node):
     for change in (exchange, replace, tie, transpose_memory, leave_gaps):
         models, old = (twin_layers(), twin_layers()), []
         sparse = ours(models[0], weight_decay=0, ranks_per_node=ranks_per_node)
@@ -49,12 +52,8 @@ def changed_data(ranks_per_node):
         assert gap(*old) < CLOSE, change.__name__
 
 
-@pytest.mark.parametrize("ranks_per_node", [1, 2])
-def test_a_script_may_replace_the_data_of_parameters(ranks, ranks_per_node):
-    ranks(2, changed_data, ranks_per_node)
-
-
-def in_place():
+@on_ranks(2)
+def test_weights_stay_where_they_are_and_gradients_are_the_scripts():
     model = mlp()
     addresses = [p.data_ptr() for p in model.parameters()]
     optimizer = ours(model, SPARSE)
@@ -69,11 +68,8 @@ def in_place():
     assert [p.data_ptr() for p in model.parameters()] == addresses
 
 
-def test_weights_stay_where_they_are_and_gradients_are_the_scripts(ranks):
-    ranks(2, in_place)
-
-
-def pieces():
+@on_ranks(1)
+def test_the_logged_norm_sees_every_gradient_in_its_place():
     model = mlp()
     table = ours(model)._replica.parameter_sets[0].table
     loss(model, 0).backward()
@@ -85,7 +81,3 @@ def pieces():
         found = [*sketch._pieces(table)]
         assert {piece.numel() for piece in found[:-1]} <= {sketch.PIECE}
         assert torch.equal(torch.cat(found), want)
-
-
-def test_the_logged_norm_sees_every_gradient_in_its_place(ranks):
-    ranks(1, pieces)

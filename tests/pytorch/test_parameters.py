@@ -9,6 +9,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import (
     CLOSE,
     DENSE,
@@ -32,7 +33,8 @@ def with_second_optimizer(model, make, **options):
     return make(model, params=rest, **options), torch.optim.SGD([matrix], 0.5, momentum=0.9)
 
 
-def second_optimizers():
+@on_ranks(2)
+def test_a_second_optimizer_is_averaged_and_clipped_or_named():
     model = mlp()
     with pytest.raises(RuntimeError, match="'0.weight'.*average_gradients"):
         train(model, [*with_second_optimizer(model, ours)], 5)
@@ -56,11 +58,8 @@ def second_optimizers():
         both[0].average_gradients(torch.optim.SGD(a.parameters()))
 
 
-def test_a_second_optimizer_is_averaged_and_clipped_or_named(ranks):
-    ranks(2, second_optimizers)
-
-
-def second_optimizer_overflows():
+@on_ranks(2)
+def test_both_optimizers_skip_an_overflow_of_one_rank():
     model, scaler = mlp(), scape.GradScaler(machine.device().type, init_scale=64.0)
     both = with_second_optimizer(model, ours, max_grad_norm=0.05)
     both[0].average_gradients(both[1])
@@ -78,11 +77,8 @@ def second_optimizer_overflows():
     assert scaler.get_scale() == 32
 
 
-def test_both_optimizers_skip_an_overflow_of_one_rank(ranks):
-    ranks(2, second_optimizer_overflows)
-
-
-def second_optimizer_meets_nan():
+@on_ranks(2)
+def test_a_second_optimizer_skips_without_a_scaler_too():
     for clip, order, layer in (None, 1, 0), (None, 1, 2), (None, -1, 0), (0.05, 1, 0):
         model = mlp()
         both = with_second_optimizer(model, ours, max_grad_norm=clip)
@@ -99,11 +95,9 @@ def second_optimizer_meets_nan():
         assert gap(model[0].weight, before) > 0 and equal_on_all_ranks(model)
 
 
-def test_a_second_optimizer_skips_without_a_scaler_too(ranks):
-    ranks(2, second_optimizer_meets_nan)
-
-
-def muon():
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
+@on_ranks(2)
+def test_muon_trains_beside_it():
     model = mlp()
     matrices = [p for p in model.parameters() if p.dim() == 2]
     other = torch.optim.Muon(matrices[:1], 0.02)
@@ -115,12 +109,8 @@ def muon():
     assert loss(model, 99) < 0.7 * loss(mlp(), 99)
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
-def test_muon_trains_beside_it(ranks):
-    ranks(2, muon)
-
-
-def shared_memory():
+@on_ranks(2)
+def test_shared_memory_stays_shared():
     def make():
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(32, 32), nn.Tanh(), nn.Linear(32, 32), nn.Linear(32, 32))
@@ -141,11 +131,8 @@ def shared_memory():
     assert equal_on_all_ranks(a)
 
 
-def test_shared_memory_stays_shared(ranks):
-    ranks(2, shared_memory)
-
-
-def replaced():
+@on_ranks(2)
+def test_replaced_parameters_are_followed_or_named():
     models = mlp(), mlp()
     for model, make in zip(models, (ours, theirs)):
         optimizer = make(model)
@@ -173,10 +160,6 @@ def replaced():
         optimizer.step()
 
 
-def test_replaced_parameters_are_followed_or_named(ranks):
-    ranks(2, replaced)
-
-
 def now_and_then(model, step):
     """The first layer has a gradient in every third step, and then on one rank only."""
     hidden = model[:2](torch.ones(1, 32, device=machine.device()) * (step % 5 - 2))
@@ -185,7 +168,9 @@ def now_and_then(model, step):
     return (model[2](hidden) - dist.get_rank()).square().mean()
 
 
-def gradients_in_some_steps():
+@pytest.mark.slow
+@on_ranks(2)
+def test_steps_without_a_gradient_do_not_count():
     a, b = mlp(), mlp()
     train(a, ours(a, max_grad_norm=0.1), 20, now_and_then)
     train(b, theirs(b), 20, now_and_then, clip=0.1)
@@ -205,12 +190,8 @@ def gradients_in_some_steps():
         assert 1 - 26 / 81 < moved.min() <= moved.max() < 1.05  # the staleness bound, of 81 steps
 
 
-@pytest.mark.slow
-def test_steps_without_a_gradient_do_not_count(ranks):
-    ranks(2, gradients_in_some_steps)
-
-
-def late_quantization_error():
+@on_ranks(2)
+def test_a_layer_that_is_idle_in_some_steps_takes_no_long_step():
     """Beside the large element the others are quantized to 0, so they arrive in the idle steps."""
     warm_up = {"ramp_steps": 750, "ramp_power": 0.5}
     cases = [(scape.SparseAdamW, {"density": 1}), (scape.SparseAdamW, warm_up)]
@@ -226,10 +207,6 @@ def late_quantization_error():
             optimizer.step()
         optimizer.deliver()
         assert 1e-3 < expert.abs().max() < 6e-3, (make, options)
-
-
-def test_a_layer_that_is_idle_in_some_steps_takes_no_long_step(ranks):
-    ranks(2, late_quantization_error)
 
 
 def frozen(dtype, options):
@@ -266,7 +243,8 @@ def test_what_is_frozen_keeps_its_bits_and_resumes(ranks, count, dtype, options)
     ranks(count, frozen, dtype, options)
 
 
-def changed_on_one_rank():
+@on_ranks(2)
+def test_weights_changed_on_one_rank_are_named():
     model = mlp()
     optimizer = ours(model, SPARSE)
     train(model, optimizer, 3)
@@ -275,11 +253,8 @@ def changed_on_one_rank():
         train(model, optimizer, range(3, 20))
 
 
-def test_weights_changed_on_one_rank_are_named(ranks):
-    ranks(2, changed_on_one_rank)
-
-
-def averaged_already():
+@on_ranks(2)
+def test_gradients_that_are_averaged_missing_or_clipped_are_one_warning():
     model = mlp()
     with one_warning("remove DistributedDataParallel"):
         train(nn.parallel.DistributedDataParallel(model), ours(model, SPARSE), 10)
@@ -296,11 +271,8 @@ def averaged_already():
             optimizer.step()
 
 
-def test_gradients_that_are_averaged_missing_or_clipped_are_one_warning(ranks):
-    ranks(2, averaged_already)
-
-
-def buffers():
+@on_ranks(2)
+def test_buffers_that_differ_become_those_of_rank_0():
     def make():
         model = nn.Sequential(*mlp(), nn.BatchNorm1d(32))
         model.register_buffer("constant", torch.ones(100_000))
@@ -324,7 +296,3 @@ def buffers():
     assert optimizer.report()["bytes"] < a.constant.nbytes / 10
     train(own, ours(own, broadcast_buffers=False), 2)
     assert not equal_on_all_ranks(own[3].running_mean)
-
-
-def test_buffers_that_differ_become_those_of_rank_0(ranks):
-    ranks(2, buffers)

@@ -13,6 +13,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import equal_on_all_ranks, mlp, ours, train
 from scape._comm import collectives, plain
 from scape._comm.communicator import Communicator
@@ -87,7 +88,10 @@ def test_other_bytes_are_refused():
             plain.decode(file)
 
 
-def exchange(has_mailbox):
+@pytest.mark.gloo_only
+@pytest.mark.parametrize("has_mailbox", [True, False], ids=["mailbox", "ring"])
+@on_ranks(3)
+def test_objects_of_unequal_lengths(has_mailbox):
     mailbox.EAGER_BYTES = 4096
     if not has_mailbox:
         mailbox._mailboxes[dist.group.WORLD] = None
@@ -95,12 +99,6 @@ def exchange(has_mailbox):
     assert repr(collectives.objects_of(None, every[dist.get_rank()])) == repr(every)
     assert collectives.first_object(None, every[dist.get_rank()]) == every[0]
     dist.barrier()
-
-
-@pytest.mark.gloo_only
-@pytest.mark.parametrize("has_mailbox", [True, False], ids=["mailbox", "ring"])
-def test_objects_of_unequal_lengths(ranks, has_mailbox):
-    ranks(3, exchange, has_mailbox)
 
 
 class Phase(str, enum.Enum):
@@ -111,7 +109,8 @@ class Rate(float):
     pass
 
 
-def unusual_options():
+@on_ranks(2)
+def test_a_run_with_unusual_options_needs_no_pickle():
     pickle.loads = dist.distributed_c10d._unpickler = None
     model, rank = mlp(), dist.get_rank()
     optimizer = ours(model, max_grad_norm=Fraction(1, 2))
@@ -128,10 +127,6 @@ def unusual_options():
     optimizer.load_state_dict(optimizer.state_dict())
     train(model, optimizer, 1)
     assert equal_on_all_ranks(model)
-
-
-def test_a_run_with_unusual_options_needs_no_pickle(ranks):
-    ranks(2, unusual_options)
 
 
 def announce_an_absurd_length():

@@ -10,6 +10,7 @@ import scape
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from forking import on_ranks
 from reference import (
     ADAM,
     CLOSE,
@@ -94,7 +95,8 @@ def marked_in_a_submodule(model):
     return {"rank_local": "queue"}
 
 
-def ways_to_name():
+@on_ranks(2)
+def test_every_way_to_name_them():
     expected = reference(Mixture(), 4)
     for mark in (
         marked_for_ddp,
@@ -118,11 +120,8 @@ def ways_to_name():
         assert gap(model, expected) < CLOSE
 
 
-def test_every_way_to_name_them(ranks):
-    ranks(2, ways_to_name)
-
-
-def as_ddp():
+@on_ranks(2)
+def test_the_result_is_that_of_ddp():
     model, twin = Mixture(), Mixture()
     marked_for_ddp(model), marked_for_ddp(twin)
     train(model, ours(model), 4)
@@ -134,11 +133,8 @@ def as_ddp():
     assert gap(everything(model), everything(twin)) < CLOSE
 
 
-def test_the_result_is_that_of_ddp(ranks):
-    ranks(2, as_ddp)
-
-
-def without_broadcast():
+@on_ranks(2)
+def test_broadcast_buffers_false_holds_from_the_start():
     model = Mixture()
     model.register_buffer("cache", torch.ones(1 + dist.get_rank()), persistent=False)
     with no_warning():
@@ -146,10 +142,6 @@ def without_broadcast():
     assert equal_on_all_ranks(model)
     assert torch.equal(model.queue, reference(Mixture(), 3).queue)
     assert model.count == dist.get_rank()
-
-
-def test_broadcast_buffers_false_holds_from_the_start(ranks):
-    ranks(2, without_broadcast)
 
 
 def one_norm(options):
@@ -167,7 +159,8 @@ def test_experts_of_any_shape_are_clipped_by_one_norm(ranks, count, options):
     ranks(count, one_norm, options)
 
 
-def overflow():
+@on_ranks(2)
+def test_all_ranks_skip_for_one_experts_gradient():
     model, expected = Mixture(), Mixture()
     optimizer = ours(model, rank_local=OWN, max_grad_norm=0.05)
     scaler = scape.GradScaler(machine.device().type, init_scale=1024.0)
@@ -184,11 +177,10 @@ def overflow():
     assert gap(model, reference(expected, [0, 3], clip=0.05)) < CLOSE
 
 
-def test_all_ranks_skip_for_one_experts_gradient(ranks):
-    ranks(2, overflow)
-
-
-def as_on_one_rank(kind, dtype):
+@pytest.mark.parametrize("kind", [scape.SparseAdamW, scape.SparseAdamS])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@on_ranks(1)
+def test_the_local_update_is_the_synced_one(kind, dtype):
     """On one rank, syncing changes nothing: the two code paths have to agree."""
     masters = []
     for rank_local in (None, "*"):
@@ -213,13 +205,8 @@ def as_on_one_rank(kind, dtype):
     assert (masters[0] - masters[1]).abs().mean() < CLOSE
 
 
-@pytest.mark.parametrize("kind", [scape.SparseAdamW, scape.SparseAdamS])
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_the_local_update_is_the_synced_one(ranks, kind, dtype):
-    ranks(1, as_on_one_rank, kind, dtype)
-
-
-def other_optimizers():
+@on_ranks(2)
+def test_they_may_have_another_optimizer():
     expected = reference(Mixture(), 4, clip=0.05)
     model = Mixture()
     optimizer = ours(model, params=model.shared[0].parameters(), rank_local=OWN, max_grad_norm=0.05)
@@ -234,10 +221,6 @@ def other_optimizers():
     with no_warning():
         train(model, [ours(model, params=m.parameters()) for m in (model.shared, model.expert)], 4)
     assert gap(model, reference(Mixture(), 4)) < CLOSE
-
-
-def test_they_may_have_another_optimizer(ranks):
-    ranks(2, other_optimizers)
 
 
 def replicated_experts():
@@ -295,26 +278,23 @@ def load_flattened(model, optimizer, path):
     )
 
 
-def resume(folder):
+@on_ranks(2)
+def test_a_resume_gives_every_rank_its_own(tmp_path):
     ways = [(save_whole, load_whole), (save_dcp, load_dcp), (save_flattened, load_flattened)]
     ways = ways[: 2 + (torch.__version__ >= "2.16")]  # Older releases flatten no nested states.
     for o, options in enumerate([{}, {"rank_local": None, "broadcast_buffers": False}]):
         run = started(**options)
         train(*run, 6)
         for w, (save, _) in enumerate(ways):
-            save(*run, folder / f"{o}-{w}")
+            save(*run, tmp_path / f"{o}-{w}")
         train(*run, range(6, 9))
         assert not equal_on_all_ranks(run[0].queue)
         for w, (_, load) in enumerate(ways):
             resumed = started(seed=7, **options)
             with no_warning():
-                load(*resumed, folder / f"{o}-{w}")
+                load(*resumed, tmp_path / f"{o}-{w}")
                 train(*resumed, range(6, 9))
             assert torch.equal(everything(resumed[0]), everything(run[0])), (options, load)
-
-
-def test_a_resume_gives_every_rank_its_own(ranks, tmp_path):
-    ranks(2, resume, tmp_path)
 
 
 def uneven_buffers(path):
@@ -383,7 +363,8 @@ def test_no_load_loses_them_silently(ranks, tmp_path):
     ranks(1, fewer_ranks, tmp_path / "saved")
 
 
-def from_and_to_adamw():
+@on_ranks(2)
+def test_their_moments_move_from_and_to_adamw():
     model = Mixture()
     adamw = theirs(model)
     reference(model, 2, optimizer=adamw)
@@ -394,11 +375,20 @@ def from_and_to_adamw():
     assert gap(reference(model, range(4, 6), optimizer=adamw), reference(Mixture(), 6)) < CLOSE
 
 
-def test_their_moments_move_from_and_to_adamw(ranks):
-    ranks(2, from_and_to_adamw)
+@on_ranks(2)
+def test_a_buffer_may_be_none_at_first_and_a_wrong_mark_is_reported():
+    model = Mixture()
+    model.register_buffer("later", None)
+    ignore(model, ["queue", ".queue", "expert"])
+    with one_warning("DDP's list of what to ignore has 'expert', which is no parameter"):
+        optimizer = ours(model, rank_local="later")
+    model.later = torch.tensor(dist.get_rank(), device=machine.device())
+    train(model, optimizer, 1)
+    assert model.later == dist.get_rank()
 
 
-def refusals():
+@on_ranks(2)
+def test_wrong_names_are_refused_before_anything_changes():
     model = Mixture()
     for message, options in {
         "rank_local has 'exper', which is no parameter": {"rank_local": ["exper"]},
@@ -415,22 +405,3 @@ def refusals():
         with pytest.raises(ValueError, match=re.escape(message)):
             scape.SparseAdamW(model.parameters(), **{"model": model, **DENSE, **options})
         assert torch.equal(own(model), own(Mixture()))
-
-
-def names_without_a_tensor():
-    model = Mixture()
-    model.register_buffer("later", None)
-    ignore(model, ["queue", ".queue", "expert"])
-    with one_warning("DDP's list of what to ignore has 'expert', which is no parameter"):
-        optimizer = ours(model, rank_local="later")
-    model.later = torch.tensor(dist.get_rank(), device=machine.device())
-    train(model, optimizer, 1)
-    assert model.later == dist.get_rank()
-
-
-def test_a_buffer_may_be_none_at_first_and_a_wrong_mark_is_reported(ranks):
-    ranks(2, names_without_a_tensor)
-
-
-def test_wrong_names_are_refused_before_anything_changes(ranks):
-    ranks(2, refusals)

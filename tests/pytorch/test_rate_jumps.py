@@ -8,6 +8,7 @@ import machine
 import pytest
 import scape
 import torch
+from forking import on_ranks
 from reference import flat, loss, mlp, no_warning, ours, theirs, train
 from regrouping import Member
 from torch import nn
@@ -28,7 +29,9 @@ def waiting_steps(model, optimizer, steps):
     return waited
 
 
-def like_an_undelayed_run(options):
+@pytest.mark.parametrize("options", [{}, {"overlap_backward": True}], ids=str)
+@on_ranks(2)
+def test_64_steps_after_a_jump_apply_their_own_update(options):
     """The gradients come from a third model, so the delay decides only when an update arrives."""
     model, twin, fixed = mlp(), mlp(), mlp()
     optimizer = ours(model, {**RECIPE, **options})
@@ -47,12 +50,10 @@ def like_an_undelayed_run(options):
         optimizer.deliver()
 
 
-@pytest.mark.parametrize("options", [{}, {"overlap_backward": True}], ids=str)
-def test_64_steps_after_a_jump_apply_their_own_update(ranks, options):
-    ranks(2, like_an_undelayed_run, options)
-
-
-def one_group(damping):
+@on_host
+@pytest.mark.parametrize("damping", [8, 0])
+@on_ranks(2)
+def test_one_group_pauses_the_delay_of_a_damped_run(damping):
     model = mlp()
     groups = [{"params": model[i].parameters()} for i in (0, 2)]
     optimizer = ours(model, RECIPE, groups, damping=damping)
@@ -61,12 +62,8 @@ def one_group(damping):
 
 
 @on_host
-@pytest.mark.parametrize("damping", [8, 0])
-def test_one_group_pauses_the_delay_of_a_damped_run(ranks, damping):
-    ranks(2, one_group, damping)
-
-
-def resumes():
+@on_ranks(2)
+def test_a_resumed_run_sees_a_jump_and_ends_its_pause_in_time():
     model, other = mlp(), mlp()
     optimizer, resumed = ours(model, RECIPE), ours(other, RECIPE)
     waiting_steps(model, optimizer, range(JUMP))
@@ -82,11 +79,8 @@ def resumes():
 
 
 @on_host
-def test_a_resumed_run_sees_a_jump_and_ends_its_pause_in_time(ranks):
-    ranks(2, resumes)
-
-
-def newcomer():
+@on_ranks(2)
+def test_a_newcomer_ends_the_pause_with_the_others():
     member = Member(RECIPE)
     if member.regroup([1]) is not None:
         waiting_steps(member.model, member.optimizer, range(40))
@@ -96,12 +90,8 @@ def newcomer():
     member.compare([0, 1])
 
 
-@on_host
-def test_a_newcomer_ends_the_pause_with_the_others(ranks):
-    ranks(2, newcomer)
-
-
-def skipped_in_the_pause():
+@on_ranks(2)
+def test_an_overflow_in_the_pause_skips_one_step_and_halves_the_scale_once():
     model = mlp()
     optimizer, scaler = ours(model, RECIPE), scape.GradScaler(machine.device().type)
     waiting_steps(model, optimizer, range(JUMP + 1))
@@ -117,11 +107,9 @@ def skipped_in_the_pause():
     assert scaler.get_scale() == scale / 2 and optimizer.report()["skipped_steps"] == 1
 
 
-def test_an_overflow_in_the_pause_skips_one_step_and_halves_the_scale_once(ranks):
-    ranks(2, skipped_in_the_pause)
-
-
-def loss_after_a_jump():
+@on_host
+@on_ranks(1)
+def test_a_thirtyfold_jump_ends_at_the_loss_of_adamw():
     """A small Transformer learns text in which a token depends on the last and the third last."""
     random = torch.Generator().manual_seed(0)
     near, far = 2 * torch.randn(2, 40, 40, generator=random)
@@ -159,8 +147,3 @@ def loss_after_a_jump():
     dense = final_loss(lambda model: theirs(model, **adam))
     with no_warning():
         assert final_loss(lambda model: ours(model, recipe, **adam)) < 1.05 * dense
-
-
-@on_host
-def test_a_thirtyfold_jump_ends_at_the_loss_of_adamw(ranks):
-    ranks(1, loss_after_a_jump)

@@ -12,6 +12,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from recipes import announcements, as_release_0_7, recommending, settings
 from reference import CLOSE, DENSE, equal_on_all_ranks, flat, gap, loss, mlp, ours, theirs, train
 from regrouping import Member, fails
@@ -29,7 +30,9 @@ SLOW_LINKS = {"density": 0.055, "wire": "ternary", "block_length": 16, "damping"
 on_cpus = pytest.mark.gloo_only("the choice of settings does not depend on the device")
 
 
-def values():
+@on_cpus
+@on_ranks(2)
+def test_repr_shows_a_recipes_values_and_the_options_that_override_them():
     assert settings(ours(mlp(), RECIPE)) == RECOMMENDED
     slow = {"recipe": "slow_links"}
     assert settings(ours(mlp(), slow)) == {**RECOMMENDED, **SLOW_LINKS, **slow}
@@ -57,18 +60,15 @@ def values():
         ours(mlp(), {} if dist.get_rank() else RECIPE)
 
 
-@on_cpus
-def test_repr_shows_a_recipes_values_and_the_options_that_override_them(ranks):
-    ranks(2, values)
-
-
 def test_help_shows_the_defaults():
     shown = str(inspect.signature(scape.SparseAdamW))
     for default in "'float' = 0.1", "= 'float4'", "overlap_backward: 'bool' = False", "= <8, or 0":
         assert default in shown
 
 
-def like_its_options():
+@on_cpus
+@on_ranks(2)
+def test_it_begins_as_adamw_and_announces_the_end_of_its_warm_up():
     model, twin, dense = mlp(), mlp(), mlp()
     optimizer, explicit = ours(model, RECIPE), ours(twin, {**RECOMMENDED, "recipe": None})
     with announcements() as said:
@@ -88,11 +88,8 @@ def like_its_options():
 
 
 @on_cpus
-def test_it_begins_as_adamw_and_announces_the_end_of_its_warm_up(ranks):
-    ranks(2, like_its_options)
-
-
-def logs():
+@on_ranks(1)
+def test_the_loggers_level_decides_once_a_script_has_set_it():
     records, log = [], logging.getLogger("scape")
     log.addHandler(mock.Mock(level=0, handle=records.append))
     for level in logging.WARNING, logging.INFO:
@@ -103,11 +100,8 @@ def logs():
 
 
 @on_cpus
-def test_the_loggers_level_decides_once_a_script_has_set_it(ranks):
-    ranks(1, logs)
-
-
-def left_off():
+@on_ranks(2)
+def test_an_impossible_part_is_left_off_and_announced_once():
     def second(model):
         optimizer = ours(model, RECIPE, model[0].parameters())
         optimizer.average_gradients(torch.optim.SGD(model[2].parameters(), 0))
@@ -143,11 +137,8 @@ def left_off():
 
 
 @on_cpus
-def test_an_impossible_part_is_left_off_and_announced_once(ranks):
-    ranks(2, left_off)
-
-
-def keeps_settings(folder):
+@on_ranks(2)
+def test_a_resumed_run_keeps_its_settings_unless_the_script_changes_them(tmp_path):
     def new(**options):
         return Run(**{"ramp_steps": None, **options})
 
@@ -155,12 +146,12 @@ def keeps_settings(folder):
     with recommending(**earlier):
         run = new(**RECIPE)
     run.train(0, 3)
-    run.save(folder)
+    run.save(tmp_path)
     expected = run.train(3, 9)
     for way in WAYS:
         resumed = new(**RECIPE)
         with announcements() as said:
-            resumed.load(folder, way)
+            resumed.load(tmp_path, way)
         assert settings(resumed.optimizer) == {**RECOMMENDED, **earlier}
         assert ["ramp_steps=6" in text for text in said] == [True] * (dist.get_rank() == 0)
         assert resumed.train(3, 9) == expected
@@ -168,24 +159,21 @@ def keeps_settings(folder):
         ({**RECIPE, "density": 0.1}, {**earlier, "density": 0.1}),
         ({"recipe": "slow_links"}, {**SLOW_LINKS, "recipe": "slow_links"}),
     ]:
-        (resumed := new(**options)).load(folder, "dcp")
+        (resumed := new(**options)).load(tmp_path, "dcp")
         assert settings(resumed.optimizer) == {**RECOMMENDED, **changes}
         resumed.train(3, 5)
 
     with as_release_0_7():
         (run := new(damping=8, delay=1)).train(0, 3)
-        run.save(folder)
-    (resumed := new(**RECIPE)).load(folder, "dcp")
+        run.save(tmp_path)
+    (resumed := new(**RECIPE)).load(tmp_path, "dcp")
     assert settings(resumed.optimizer) == {**RECOMMENDED, "ramp_steps": 0}
     assert resumed.train(3, 9) == run.train(3, 9)
 
 
 @on_cpus
-def test_a_resumed_run_keeps_its_settings_unless_the_script_changes_them(ranks, tmp_path):
-    ranks(2, keeps_settings, tmp_path)
-
-
-def resumes_without_options(folder):
+@on_ranks(2)
+def test_without_options_a_resumed_run_keeps_its_damping_and_warm_up(tmp_path):
     def new(**options):
         return Run(**{"ramp_steps": None, **options})
 
@@ -198,45 +186,39 @@ def resumes_without_options(folder):
     ]:
         with saving:
             (run := new(**options)).train(0, 3)
-            run.save(folder)
+            run.save(tmp_path)
         expected = run.train(3, 7)
         for way in WAYS:
-            (resumed := new()).load(folder, way)
+            (resumed := new()).load(tmp_path, way)
             assert settings(resumed.optimizer) == {**DEFAULT, **options, **kept}
             assert resumed.train(3, 7) == expected
 
     (run := new(density=1)).train(0, 3)
-    run.save(folder)
+    run.save(tmp_path)
     with announcements() as said:
-        (dense := new(density=1)).load(folder, "dcp")
+        (dense := new(density=1)).load(tmp_path, "dcp")
     assert not said and dense.train(3, 5) == run.train(3, 5)
-    (sparse := new(density=0.1)).load(folder, "dcp")
+    (sparse := new(density=0.1)).load(tmp_path, "dcp")
     assert settings(sparse.optimizer) == {**DEFAULT, "ramp_steps": 0}
 
 
 @on_cpus
-def test_without_options_a_resumed_run_keeps_its_damping_and_warm_up(ranks, tmp_path):
-    ranks(2, resumes_without_options, tmp_path)
-
-
-def resumes_with_what_it_had(folder):
+@on_ranks(2)
+def test_a_resumed_run_keeps_every_setting_that_the_script_does_not_pass(tmp_path):
     given = {"density": 0.3, "wire": "ternary", "block_length": 8, "ramp_steps": 2, "delay": 1}
     for options in given, {**given, **RECIPE}, {"recipe": "slow_links"}, {"density": 1}:
         (run := Run(**{"ramp_steps": None, **options})).train(0, 3)
-        run.save(folder)
+        run.save(tmp_path)
         expected = run.train(3, 6)
         for way in WAYS:
-            (resumed := Run(ramp_steps=None)).load(folder, way)
+            (resumed := Run(ramp_steps=None)).load(tmp_path, way)
             assert settings(resumed.optimizer) == {**settings(run.optimizer), "recipe": None}
             assert resumed.train(3, 6) == expected
 
 
 @on_cpus
-def test_a_resumed_run_keeps_every_setting_that_the_script_does_not_pass(ranks, tmp_path):
-    ranks(2, resumes_with_what_it_had, tmp_path)
-
-
-def changes_recipe():
+@on_ranks(2)
+def test_the_rate_follows_another_recipe_or_the_load_says_why_not():
     def continued(saved, **options):
         (optimizer := ours(mlp(), options)).load_state_dict(saved.state_dict())
         return optimizer
@@ -249,11 +231,6 @@ def changes_recipe():
     torch.optim.lr_scheduler.StepLR(first, 10)
     with pytest.raises(ValueError, match="'slow_links' needs 2 times the learning rate"):
         continued(first, recipe="slow_links")
-
-
-@on_cpus
-def test_the_rate_follows_another_recipe_or_the_load_says_why_not(ranks):
-    ranks(2, changes_recipe)
 
 
 def with_a_skipped_step(options, saved=None, first=0):
@@ -277,18 +254,17 @@ def with_a_skipped_step(options, saved=None, first=0):
     return flat(model), states
 
 
-def resumes(options):
+@pytest.mark.parametrize("options", [{}, {"overlap_backward": True, "buckets": 2}], ids=str)
+@on_ranks(2)
+def test_a_warm_up_with_a_skipped_step_resumes_bitwise_anywhere(options):
     weights, states = with_a_skipped_step(options)
     for step in machine.size(range(10), emulated=[3]):
         assert torch.equal(with_a_skipped_step(options, states[step], step)[0], weights), step
 
 
-@pytest.mark.parametrize("options", [{}, {"overlap_backward": True, "buckets": 2}], ids=str)
-def test_a_warm_up_with_a_skipped_step_resumes_bitwise_anywhere(ranks, options):
-    ranks(2, resumes, options)
-
-
-def changes_members():
+@pytest.mark.gloo_only("test_regroup.py has GPUs")
+@on_ranks(4)
+def test_the_members_change_inside_the_warm_up():
     """The newcomer's release recommends other settings. Then rank 1 dies, and rank 0 leaves."""
     rank = dist.get_rank()
     with recommending(ramp_steps=10) if rank < 2 else nullcontext():
@@ -316,12 +292,9 @@ def changes_members():
     member.compare([2, 3])
 
 
-@pytest.mark.gloo_only("test_regroup.py has GPUs")
-def test_the_members_change_inside_the_warm_up(ranks):
-    ranks(4, changes_members)
-
-
-def frees_memory():
+@on_cpus
+@on_ranks(2)
+def test_the_warm_up_frees_its_memory():
     def scratch(**options):
         model, sizes = mlp(), []
         optimizer = ours(model, SHORT, **options)
@@ -334,12 +307,10 @@ def frees_memory():
     assert min(warming_up) > last == delayed == later == scratch(ramp_steps=0)[-1]
 
 
-@on_cpus
-def test_the_warm_up_frees_its_memory(ranks):
-    ranks(2, frees_memory)
-
-
-def transports():
+@pytest.mark.gpu_only
+@pytest.mark.nvidia
+@on_ranks(2)
+def test_gpus_send_through_the_host_with_the_bits_of_nccl():
     weights = []
     for given, used in ({}, "host"), ({"transport": "nccl"}, "nccl"):
         model = mlp()
@@ -350,9 +321,3 @@ def transports():
         assert ("pinned" in optimizer.memory()) == (used == "host")
         weights.append(flat(model))
     assert torch.equal(*weights) and equal_on_all_ranks(model)
-
-
-@pytest.mark.gpu_only
-@pytest.mark.nvidia
-def test_gpus_send_through_the_host_with_the_bits_of_nccl(ranks):
-    ranks(2, transports)

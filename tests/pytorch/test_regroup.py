@@ -17,6 +17,7 @@ import reference
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from manual_blocks import manual_blocks
 from reference import DENSE, SPARSE, flat, loss, mlp, ours
 from regrouping import TIMEOUT, Member, connect, everyone, fails
@@ -82,7 +83,12 @@ def test_with_exits_and_newcomers_it_is_adamw_at_density_1(ranks, options, kind)
     assert 0 < max(differences) < 1e-6
 
 
-def interrupted_or_not(options: dict[str, Any], dtype: torch.dtype) -> None:
+@pytest.mark.parametrize(
+    ("options", "dtype"),
+    [({}, torch.float32), ({"delay": 1, **OVERLAP}, torch.bfloat16), ({"lag": 0}, torch.float16)],
+)
+@on_ranks(2)
+def test_with_the_same_ranks_it_changes_no_bit(options, dtype):
     results = []
     for regroups in (False, True):
         model = mlp().to(dtype)
@@ -97,20 +103,13 @@ def interrupted_or_not(options: dict[str, Any], dtype: torch.dtype) -> None:
     assert torch.equal(*results)
 
 
-@pytest.mark.parametrize(
-    ("options", "dtype"),
-    [({}, torch.float32), ({"delay": 1, **OVERLAP}, torch.bfloat16), ({"lag": 0}, torch.float16)],
-)
-def test_with_the_same_ranks_it_changes_no_bit(ranks, options, dtype):
-    ranks(2, interrupted_or_not, options, dtype)
-
-
 def with_extras() -> nn.Module:
     model = nn.Sequential(*mlp(), nn.BatchNorm1d(32), nn.Linear(32, 32).requires_grad_(False))
     return model.to(machine.device())
 
 
-def inherits() -> None:
+@on_ranks(3)
+def test_a_newcomer_gets_options_counts_buffers_and_frozen_weights():
     member = Member(SPARSE, with_extras)
     optimizer, groups, group = (
         member.optimizer,
@@ -140,11 +139,9 @@ def inherits() -> None:
     assert group["lr"] == 2.5e-3 and optimizer.report()["step"] == 6
 
 
-def test_a_newcomer_gets_options_counts_buffers_and_frozen_weights(ranks):
-    ranks(3, inherits)
-
-
-def after_a_load() -> None:
+@pytest.mark.gloo_only("decided on the host")
+@on_ranks(3)
+def test_a_loaded_state_can_join():
     """A replica that has loaded a checkpoint leads new ones, and follows those that have run on."""
     member, rank = Member(SPARSE), dist.get_rank()
     if rank == 2:
@@ -164,11 +161,8 @@ def after_a_load() -> None:
 
 
 @pytest.mark.gloo_only("decided on the host")
-def test_a_loaded_state_can_join(ranks):
-    ranks(3, after_a_load)
-
-
-def from_adamw() -> None:
+@on_ranks(2)
+def test_moments_of_adamw_move_before_the_first_step():
     model, twin = mlp(), mlp()
     first, dense = reference.theirs(model), reference.theirs(twin)
     reference.train(model, first, 3)
@@ -180,11 +174,8 @@ def from_adamw() -> None:
 
 
 @pytest.mark.gloo_only("decided on the host")
-def test_moments_of_adamw_move_before_the_first_step(ranks):
-    ranks(2, from_adamw)
-
-
-def refusals() -> None:
+@on_ranks(3)
+def test_a_newcomer_that_differs_is_refused_and_the_others_go_on():
     member, rank = Member(SPARSE), dist.get_rank()
     if member.regroup([1, 2]) is not None:
         member.train(2)
@@ -261,11 +252,8 @@ def refusals() -> None:
 
 
 @pytest.mark.gloo_only("decided on the host")
-def test_a_newcomer_that_differs_is_refused_and_the_others_go_on(ranks):
-    ranks(3, refusals)
-
-
-def refusals_of_replicas() -> None:
+@on_ranks(4)
+def test_refusals_of_replicas_with_several_ranks():
     from torch.distributed.fsdp import fully_shard
 
     member, rank = Member(SPARSE, width=2), dist.get_rank()
@@ -292,11 +280,6 @@ def refusals_of_replicas() -> None:
     _frameworks.interrupt(optimizer)
     with pytest.raises(RuntimeError, match="needs one call of regroup before its first step"):
         optimizer.regroup(between)
-
-
-@pytest.mark.gloo_only("decided on the host")
-def test_refusals_of_replicas_with_several_ranks(ranks):
-    ranks(4, refusals_of_replicas)
 
 
 def agrees(options: dict[str, Any]) -> list[bool]:
@@ -330,35 +313,6 @@ def resources() -> tuple[int, ...]:
         len(os.listdir("/proc/self/fd")),
         len(gc.get_objects()),
     )
-
-
-def leaks(options: dict[str, Any], rounds: int) -> None:
-    member = Member({**SPARSE, "delay_start": 0, **options})
-    gc.disable()  # a state is too large to wait for it
-    for i in range(rounds):
-        engine = weakref.ref(member.optimizer._replica.parameter_sets[0].comm.memory)
-        member.regroup([0, 1])
-        assert engine() is None
-        member.train(2)
-        if i % 3 == 1:
-            if dist.get_rank() == 1:  # so that rank 0 has gloo's own error
-                member.die()
-            assert fails(partial(member.train, 3))
-        elif i % 3 == 2 and member.regroup([0, 1], leave=dist.get_rank() == 0):
-            member.train(dist.get_rank())
-        if i == 3:
-            member.optimizer.deliver()
-            threads, files, objects = resources()
-    member.optimizer.deliver()
-
-    # A wait that a death has cut off in mid-message holds gloo's files until the group's timeout.
-    deadline = time.monotonic() + TIMEOUT.total_seconds() + 10
-    while True:
-        now = resources()  # Four threads may be idle.
-        is_clean = now[0] <= threads + 4 and now[1] <= files and now[2] < objects + 200
-        assert is_clean or time.monotonic() < deadline, ((threads, files, objects), now)
-        if all(everyone(is_clean)):
-            return
 
 
 @pytest.mark.parametrize("swallows", [False, True])
@@ -395,8 +349,34 @@ def test_a_handled_error_keeps_no_frame_alive(swallows):
         pytest.param({"delay": 1, **OVERLAP}, 55, marks=pytest.mark.slow),
     ],
 )
-def test_regroupings_leave_nothing_behind(ranks, options, rounds):
-    ranks(2, leaks, options, rounds)
+@on_ranks(2)
+def test_regroupings_leave_nothing_behind(options, rounds):
+    member = Member({**SPARSE, "delay_start": 0, **options})
+    gc.disable()  # a state is too large to wait for it
+    for i in range(rounds):
+        engine = weakref.ref(member.optimizer._replica.parameter_sets[0].comm.memory)
+        member.regroup([0, 1])
+        assert engine() is None
+        member.train(2)
+        if i % 3 == 1:
+            if dist.get_rank() == 1:  # so that rank 0 has gloo's own error
+                member.die()
+            assert fails(partial(member.train, 3))
+        elif i % 3 == 2 and member.regroup([0, 1], leave=dist.get_rank() == 0):
+            member.train(dist.get_rank())
+        if i == 3:
+            member.optimizer.deliver()
+            threads, files, objects = resources()
+    member.optimizer.deliver()
+
+    # A wait that a death has cut off in mid-message holds gloo's files until the group's timeout.
+    deadline = time.monotonic() + TIMEOUT.total_seconds() + 10
+    while True:
+        now = resources()  # Four threads may be idle.
+        is_clean = now[0] <= threads + 4 and now[1] <= files and now[2] < objects + 200
+        assert is_clean or time.monotonic() < deadline, ((threads, files, objects), now)
+        if all(everyone(is_clean)):
+            return
 
 
 def from_the_manual(folder: str) -> tuple[int, bytes] | None:

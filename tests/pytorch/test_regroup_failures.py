@@ -18,6 +18,7 @@ import scape
 import torch
 import torch.distributed as dist
 from case_rules import EMULATOR_REPORT
+from forking import on_ranks
 from regrouping import TIMEOUT, Member, dying_at, everyone, fails
 from scape._comm import standalone
 from scape._comm.communicator import Communicator
@@ -114,7 +115,9 @@ def test_a_rank_dies_at_each_point_of_a_step(ranks, mode, victim, stride):
     assert points * stride > 8
 
 
-def dies_first() -> None:
+@pytest.mark.gloo_only("decided on the host")
+@on_ranks(3)
+def test_a_rank_dies_in_the_first_step():
     member = Member(SPARSE)
     member.regroup(ALL)
     if member.replica == 0:
@@ -129,11 +132,8 @@ def dies_first() -> None:
 
 
 @pytest.mark.gloo_only("decided on the host")
-def test_a_rank_dies_in_the_first_step(ranks):
-    ranks(3, dies_first)
-
-
-def replaced_at_once() -> None:
+@on_ranks(3)
+def test_a_newcomer_owns_only_what_was_lost():
     """Rank 0 then has no selected coordinate, and so no message for itself in the buckets' joint
     all-to-all."""
     member = Member(MODES["both"])
@@ -149,12 +149,10 @@ def replaced_at_once() -> None:
     member.compare(ALL)
 
 
-@pytest.mark.gloo_only("decided on the host")
-def test_a_newcomer_owns_only_what_was_lost(ranks):
-    ranks(3, replaced_at_once)
-
-
-def with_awkward_parameters(stride: int) -> None:
+@pytest.mark.gloo_only("exhaustive")
+@pytest.mark.parametrize("stride", [4, pytest.param(1, marks=pytest.mark.slow)])
+@on_ranks(3)
+def test_frozen_parameters_keep_their_bits(stride):
     """One is frozen, and one has got other strides, so that each step works on a copy of it."""
     member = Member(SPARSE)
     member.regroup(ALL)
@@ -173,12 +171,6 @@ def with_awkward_parameters(stride: int) -> None:
         assert torch.equal(frozen, bits)
         if not everyone(point in passed)[0]:
             break
-
-
-@pytest.mark.gloo_only("exhaustive")
-@pytest.mark.parametrize("stride", [4, pytest.param(1, marks=pytest.mark.slow)])
-def test_frozen_parameters_keep_their_bits(ranks, stride):
-    ranks(3, with_awkward_parameters, stride)
 
 
 def one_point(options: dict[str, Any]) -> None:
@@ -259,7 +251,10 @@ def test_a_pipeline_stage_dies(ranks):
     ranks(6, with_stages, 5)
 
 
-def with_copies(stride: int) -> None:
+@pytest.mark.gloo_only("exhaustive")
+@pytest.mark.parametrize("stride", [17, pytest.param(3, marks=pytest.mark.slow)])
+@on_ranks(6)
+def test_copies_within_a_replica_stay_equal(stride):
     """The ranks of a replica have the same model and the same data, as for a norm's weights."""
     within = dist.new_subgroups(2)[0]
     member = Member({**SPARSE, "split": {within: []}}, width=2, shard=lambda model: None)
@@ -278,12 +273,6 @@ def with_copies(stride: int) -> None:
         assert len({*everyone(member.weights())}) == 1
         if not everyone(point in passed)[0]:
             break
-
-
-@pytest.mark.gloo_only("exhaustive")
-@pytest.mark.parametrize("stride", [17, pytest.param(3, marks=pytest.mark.slow)])
-def test_copies_within_a_replica_stay_equal(ranks, stride):
-    ranks(6, with_copies, stride)
 
 
 def dies_in_regroup(options: dict[str, Any], victim: int, stride: int) -> int:

@@ -8,6 +8,7 @@ import lost_peers
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import DENSE, flat, gap, loss, mlp, ours, theirs
 from regrouping import Member, connect, dying_at, everyone, fails
 from scape._comm import standalone, topology
@@ -60,7 +61,17 @@ class Half:
         assert len({*shared}) == len({*own[::2]}) == len({*own[1::2]}) == 1 and own[0] != own[1]
 
 
-def against_adamw(kind, options):
+@pytest.mark.filterwarnings("ignore:scape. all ranks have the same gradient")
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("tied", {}),
+        pytest.param("experts", {}, marks=pytest.mark.slow),
+        pytest.param("experts", {"ranks_per_node": 2}, marks=pytest.mark.slow),
+    ],
+)
+@on_ranks(4)
+def test_joins_and_exits_give_adamw(kind, options):
     """All replicas have the same data, so their number does not matter."""
     half = Half(kind, {**DENSE, **options}, dist.new_subgroups(2)[0])
     for replicas, leaving in ([0], None), ([1, 0], None), ([0, 1], 0), ([0, 1], None):
@@ -80,19 +91,6 @@ def against_adamw(kind, options):
         optimizer.step()
         optimizer.zero_grad()
     assert gap(half.model, twins[half.place]) < 2e-5
-
-
-@pytest.mark.filterwarnings("ignore:scape. all ranks have the same gradient")
-@pytest.mark.parametrize(
-    ("kind", "options"),
-    [
-        ("tied", {}),
-        pytest.param("experts", {}, marks=pytest.mark.slow),
-        pytest.param("experts", {"ranks_per_node": 2}, marks=pytest.mark.slow),
-    ],
-)
-def test_joins_and_exits_give_adamw(ranks, kind, options):
-    ranks(4, against_adamw, kind, options)
 
 
 def dies(kind, options, stride, in_regroup=False):
@@ -145,7 +143,9 @@ def test_a_replica_of_gpus_dies(ranks, capfd):
         ranks(4, dies, "tied", SPARSE, 10**6)
 
 
-def ordinary_groups():
+@pytest.mark.gloo_only("decided on the host")
+@on_ranks(4)
+def test_experts_on_groups_of_the_default_group():
     within, between = (
         dist.new_subgroups(2)[0],
         dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0],
@@ -170,11 +170,9 @@ def ordinary_groups():
 
 
 @pytest.mark.gloo_only("decided on the host")
-def test_experts_on_groups_of_the_default_group(ranks):
-    ranks(4, ordinary_groups)
-
-
-def dies_after_a_load(options):
+@pytest.mark.parametrize("options", [{**SPARSE, "delay": 1}, BOTH], ids=["delay", "both"])
+@on_ranks(2)
+def test_a_peer_dies_between_a_load_and_the_next_step(options):
     for steps_first in False, True:
         member = Member(options)
         member.group = connect([0, 1])
@@ -190,9 +188,3 @@ def dies_after_a_load(options):
             member.train(2)
             member.optimizer.deliver()
             assert torch.isfinite(flat(member.model)).all()
-
-
-@pytest.mark.gloo_only("decided on the host")
-@pytest.mark.parametrize("options", [{**SPARSE, "delay": 1}, BOTH], ids=["delay", "both"])
-def test_a_peer_dies_between_a_load_and_the_next_step(ranks, options):
-    ranks(2, dies_after_a_load, options)

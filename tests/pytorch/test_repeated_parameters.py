@@ -10,6 +10,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import (
     CLOSE,
     DENSE,
@@ -32,7 +33,9 @@ def twice(model):
     return [*model.parameters(), model[0].weight]
 
 
-def stepped_once(options):
+@pytest.mark.parametrize("options", [DENSE, SPARSE])
+@on_ranks(2)
+def test_it_is_stepped_once(options):
     once, model, resumed = mlp(), mlp(), mlp()
     train(once, ours(once, options, max_grad_norm=0.05), 8)
     optimizer = ours(model, options, twice(model), max_grad_norm=0.05)
@@ -45,12 +48,8 @@ def stepped_once(options):
         assert torch.equal(flat(run[0]), flat(once))
 
 
-@pytest.mark.parametrize("options", [DENSE, SPARSE])
-def test_it_is_stepped_once(ranks, options):
-    ranks(2, stepped_once, options)
-
-
-def in_a_second_optimizer():
+@on_ranks(2)
+def test_it_counts_once_in_the_norm_of_a_second_optimizer():
     def run(repeats):
         model = mlp()
         optimizer = ours(model, params=model[2].parameters(), max_grad_norm=0.05)
@@ -60,10 +59,6 @@ def in_a_second_optimizer():
         return optimizer.report()["gradient_norm"]
 
     assert run(2) == run(1)
-
-
-def test_it_counts_once_in_the_norm_of_a_second_optimizer(ranks):
-    ranks(2, in_a_second_optimizer)
 
 
 def released_state(release, case):

@@ -7,6 +7,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import equal_on_all_ranks, flat, gap, mlp, no_warning, ours, train
 from test_delay import DELAYED, OVERLAP
 
@@ -78,7 +79,9 @@ def clamp_one(model, step):
     model[0].bias.data.clamp_(max=0.01 if step == 3 else 1)
 
 
-def edits():
+@pytest.mark.gloo_only("the rule is the same on GPUs")
+@on_ranks(2)
+def test_swaps_and_edits_keep_their_steps():
     for edit in swap_and_back, shrink_all, clamp_one:
         results = []
         for watches in True, False:
@@ -95,8 +98,3 @@ def edits():
             optimizer.deliver()
             results.append(flat(model))
         assert torch.equal(*results), edit
-
-
-@pytest.mark.gloo_only("the rule is the same on GPUs")
-def test_swaps_and_edits_keep_their_steps(ranks):
-    ranks(2, edits)

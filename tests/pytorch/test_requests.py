@@ -3,10 +3,13 @@
 
 import pytest
 import torch
+from forking import on_ranks
 from reference import equal_on_all_ranks, flat, loss, mlp, ours, theirs
 
 
-def dropped_second_step(broken, set_to_none):
+@pytest.mark.parametrize("broken, set_to_none", [(False, True), (False, False), (True, True)])
+@on_ranks(2)
+def test_new_gradients_are_averaged_and_not_skipped(broken, set_to_none):
     model = mlp()
     optimizer = ours(model, params=model[2].parameters(), max_grad_norm=1.0)
     second = theirs(model, model[0].parameters())
@@ -20,8 +23,3 @@ def dropped_second_step(broken, set_to_none):
     second.step()
     assert not torch.equal(flat(model[0]), before)
     assert equal_on_all_ranks(model)
-
-
-@pytest.mark.parametrize("broken, set_to_none", [(False, True), (False, False), (True, True)])
-def test_new_gradients_are_averaged_and_not_skipped(ranks, broken, set_to_none):
-    ranks(2, dropped_second_step, broken, set_to_none)

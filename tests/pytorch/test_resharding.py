@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from forking import on_ranks
 from saved_jobs import HALVES, LAST, NODES, OVERLAP, Job, Saved, by_tensor, expect_equal
 from scape import _core
 from scape._state import rank_files
@@ -163,7 +164,8 @@ def test_the_mean_loads_on_any_replicas(ranks, tmp_path, before, old, after, new
     ranks(after, load_the_mean, tmp_path, saved, new)
 
 
-def save_at_every_step():
+@on_ranks(2)
+def test_saving_the_mean_follows_the_steps_and_changes_no_bit():
     job, twin = Job(shapes=MATRIX, **MEAN), Job(shapes=MATRIX)
     for step in range(3):
         for each in job, twin:
@@ -180,7 +182,3 @@ def save_at_every_step():
         Job(save_mean_residual=1)
     with pytest.raises(ValueError, match="rank 1: .*save_mean_residual"):
         Job(save_mean_residual=dist.get_rank() == 0)
-
-
-def test_saving_the_mean_follows_the_steps_and_changes_no_bit(ranks):
-    ranks(2, save_at_every_step)

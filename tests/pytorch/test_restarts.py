@@ -7,6 +7,7 @@ import io
 import pytest
 import scape
 import torch
+from forking import on_ranks
 from reference import (
     equal_on_all_ranks,
     flat,
@@ -28,7 +29,9 @@ def set_rate(optimizer, rate):
         group["lr"] = rate
 
 
-def restored_at_a_low_rate(options):
+@pytest.mark.parametrize("options", [RECIPE, UNDAMPED, {**RECIPE, "wire": "ternary"}], ids=str)
+@on_ranks(2)
+def test_restored_weights_get_no_leftovers_of_a_higher_rate(options):
     model, other = mlp(), mlp()
     optimizer = ours(model, options)
     train(model, optimizer, 8)
@@ -44,12 +47,9 @@ def restored_at_a_low_rate(options):
     assert torch.equal(flat(model), flat(other))
 
 
-@pytest.mark.parametrize("options", [RECIPE, UNDAMPED, {**RECIPE, "wire": "ternary"}], ids=str)
-def test_restored_weights_get_no_leftovers_of_a_higher_rate(ranks, options):
-    ranks(2, restored_at_a_low_rate, options)
-
-
-def reset(options):
+@pytest.mark.parametrize("options", [RECIPE, UNDAMPED], ids=str)
+@on_ranks(2)
+def test_a_reset_leaves_nothing(options):
     model = mlp()
     optimizer = ours(model, options, weight_decay=0)
     train(model, optimizer, 5)
@@ -59,11 +59,6 @@ def reset(options):
     train(model, optimizer, 1, lambda model, step: 0 * loss(model, step))
     optimizer.flush()
     assert gap(model, mlp()) == 0
-
-
-@pytest.mark.parametrize("options", [RECIPE, UNDAMPED], ids=str)
-def test_a_reset_leaves_nothing(ranks, options):
-    ranks(2, reset, options)
 
 
 def frozen_for_long(options):
@@ -83,7 +78,8 @@ def test_a_frozen_matrix_is_not_boosted_again_and_again(ranks):
     ranks(2, frozen_for_long, {**RECIPE, "density": 1})
 
 
-def rate_falls_while_frozen():
+@on_ranks(2)
+def test_a_frozen_tensor_keeps_no_leftovers_of_a_higher_rate():
     model = mlp()
     optimizer = ours(model, RECIPE, [{"params": model.parameters(), "damping": 0}])
     train(model, optimizer, 8)
@@ -98,11 +94,9 @@ def rate_falls_while_frozen():
     assert 0 < gap(model[0], frozen) < 1e-4
 
 
-def test_a_frozen_tensor_keeps_no_leftovers_of_a_higher_rate(ranks):
-    ranks(2, rate_falls_while_frozen)
-
-
-def moments():
+@on_host
+@on_ranks(2)
+def test_the_moments_error_names_a_way_out():
     model = mlp()
     optimizer = ours(model, RECIPE)
     train(model, optimizer, 2)
@@ -128,11 +122,8 @@ def moments():
 
 
 @on_host
-def test_the_moments_error_names_a_way_out(ranks):
-    ranks(2, moments)
-
-
-def twins():
+@on_ranks(2)
+def test_a_frozen_parameter_may_have_the_name_of_a_trained_one():
     def new():
         locked, tower = mlp().requires_grad_(False), mlp()
         groups = [{"params": each.named_parameters()} for each in (locked, tower)]
@@ -146,8 +137,3 @@ def twins():
         train(net, opt, range(3, 6))
         opt.deliver()
     assert torch.equal(flat(model), flat(other))
-
-
-@on_host
-def test_a_frozen_parameter_may_have_the_name_of_a_trained_one(ranks):
-    ranks(2, twins)

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from unittest import mock
 
 import machine
@@ -14,6 +13,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from collective_log import logged
 from conftest import Ranks
+from forking import on_ranks
 from runs import WAYS, Run
 from scape._comm import routes
 from torch import nn
@@ -34,20 +34,21 @@ def test_messages_are_balanced_when_biases_come_last(ranks: Ranks) -> None:
     assert max(lengths) < 1.1 * min(lengths)
 
 
-def adopt_shards(folder: Path) -> None:
+@on_ranks(2)
+def test_saved_shards_are_adopted_unless_a_part_is_corrupt(tmp_path):
     saved = Run()
     n = saved.optimizer.memory()["residual"] // 4
     engine = saved.optimizer._replica.parameter_sets[0].engine
     engine._start([0, (n + 127) // 128 * 64, n])  # as ea9d5b1 cuts them
     saved.train(0, 4)
-    saved.save(folder)
+    saved.save(tmp_path)
     expected, balanced = saved.train(4, 8), Run().train(0, 8)
     assert expected != balanced
     for way in WAYS:
         for steps in 0, 2:
             run = Run()
             run.train(0, steps)
-            run.load(folder, way)
+            run.load(tmp_path, way)
             assert run.train(4, 8) == expected
 
     run, state = Run(), saved.optimizer.state_dict()
@@ -59,39 +60,33 @@ def adopt_shards(folder: Path) -> None:
     assert run.train(4, 8) == balanced
 
 
-def test_saved_shards_are_adopted_unless_a_part_is_corrupt(ranks: Ranks, tmp_path: Path) -> None:
-    ranks(2, adopt_shards, tmp_path)
-
-
-def change_density(folder: Path) -> None:
+@pytest.mark.core
+@on_ranks(2)
+def test_a_state_of_another_density_loads_whole(tmp_path):
     def own_state(run: Run) -> torch.Tensor:
         return run.optimizer.state_dict()["state"][0]["scape"][str(dist.get_rank())]
 
     saved = Run(density=0.5)
     saved.train(0, 3)
     with mock.patch("scape._comm.communicator.PIECE_BYTES", 50_000):
-        saved.save(folder)
+        saved.save(tmp_path)
     for way in WAYS:
         run = Run(density=0.02)
         assert own_state(run).shape != own_state(saved).shape
-        run.load(folder, way)
+        run.load(tmp_path, way)
         assert torch.equal(own_state(run), own_state(saved))
         run.train(3, 5)
         assert run.optimizer.report()["density"] < 0.05
 
     foreign = torch.zeros(3, dtype=torch.uint8)
     tree = {"model": {"norm.bias": foreign}}
-    metadata = dcp.FileSystemReader(folder / "dcp").read_metadata()
+    metadata = dcp.FileSystemReader(tmp_path / "dcp").read_metadata()
     dcp.DefaultLoadPlanner().set_up_planner(tree, metadata)
     assert tree["model"]["norm.bias"] is foreign
 
 
-@pytest.mark.core
-def test_a_state_of_another_density_loads_whole(ranks: Ranks, tmp_path: Path) -> None:
-    ranks(2, change_density, tmp_path)
-
-
-def gather_as_on_nccl() -> None:
+@on_ranks(3)
+def test_the_nccl_ring_gathers_equal_blocks_without_broadcasts():
     routes.SHORT_BYTES = 0
     run = Run(density=0.01)
     run.optimizer._replica.parameter_sets[0].comm.nccl = True
@@ -104,10 +99,6 @@ def gather_as_on_nccl() -> None:
     assert {c.name for c in calls} == {*flags, "all_to_all_single", "all_gather_into_tensor"}
     blocks = [c.received() // 2 for c in calls if c.name == "all_gather_into_tensor"]
     assert all(block % 16 == 0 for block in blocks[1:] if block > 8)  # not the start check or sums
-
-
-def test_the_nccl_ring_gathers_equal_blocks_without_broadcasts(ranks: Ranks) -> None:
-    ranks(3, gather_as_on_nccl)
 
 
 def exchange_in_rounds() -> int:

@@ -186,7 +186,6 @@ def test_connecting_ends_at_the_timeout_or_on_request(ranks):
 
 
 def counts_after_each():
-    gc.freeze()
     counts = []
     for i in range(3):
         group = connect(str(i))

@@ -14,6 +14,7 @@ import scape
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from forking import on_ranks
 from reference import DENSE, SPARSE, gap, mlp, ours, train
 from saved_jobs import (
     BFLOAT16,
@@ -40,16 +41,13 @@ def convert(before, *afters):
             saved.expect_in(state, **after)
 
 
-def to_and_from_buckets():
+@on_ranks(4)
+def test_buckets_nodes_and_memory_format_change_at_once():
     with mock.patch("scape._state.reshard.CHUNK", 1500):
         saved = Saved(**OVERLAP, **NODES, **HALVES, lag=2)
         saved.expect_in(saved.own, **LAST, lag=2)
         saved = Saved(**NODES, **LAST)
         saved.expect_in(saved.whole, **OVERLAP)
-
-
-def test_buckets_nodes_and_memory_format_change_at_once(ranks):
-    ranks(4, to_and_from_buckets)
 
 
 @pytest.mark.slow
@@ -67,7 +65,8 @@ def test_each_change(ranks, count, before, afters):
     ranks(count, convert, before, *afters)
 
 
-def resume():
+@on_ranks(2)
+def test_with_equal_options_nothing_is_converted_and_the_run_is_bitwise_the_same():
     for options in {**OVERLAP, **HALVES}, {**OVERLAP, **NODES, **LAST}:
         saved, resumed = Job(**options).train(), Job(**options)
         resumed.model.load_state_dict(saved.model.state_dict())
@@ -79,11 +78,9 @@ def resume():
         assert all(map(torch.equal, saved.model.parameters(), resumed.model.parameters()))
 
 
-def test_with_equal_options_nothing_is_converted_and_the_run_is_bitwise_the_same(ranks):
-    ranks(2, resume)
-
-
-def empty_shards():
+@pytest.mark.slow
+@on_ranks(2)
+def test_empty_tensors_shards_and_slices():
     state, expected = None, None
     for options in NODES, {**OVERLAP, **NODES}, OVERLAP, {**NODES, **HALVES}, {}:
         job = Job(shapes={"small": (3, 5), "empty": (0, 4), "bias": (2,)}, **options)
@@ -96,11 +93,8 @@ def empty_shards():
 
 
 @pytest.mark.slow
-def test_empty_tensors_shards_and_slices(ranks):
-    ranks(2, empty_shards)
-
-
-def numbers_of_ranks():
+@on_ranks(4)
+def test_another_number_of_ranks_as_well():
     three, _ = dist.new_subgroups_by_enumeration([[0, 1, 2], [3]])  # the last rank is alone
     saved = Saved(**NODES, **OVERLAP, kind=scape.SparseAdamS)
     saved.expect_in(saved.whole, process_group=three, kind=scape.SparseAdamS, **LAST)
@@ -109,11 +103,6 @@ def numbers_of_ranks():
     del everything[0].own  # Rank 0 alone cannot pickle its part.
     dist.broadcast_object_list(everything)
     everything[0].expect_in(everything[0].whole, **NODES, **OVERLAP)
-
-
-@pytest.mark.slow
-def test_another_number_of_ranks_as_well(ranks):
-    ranks(4, numbers_of_ranks)
 
 
 def without_starts(state):
@@ -129,13 +118,15 @@ def without_starts(state):
     return state
 
 
-def through_dcp(folder):
+@pytest.mark.slow
+@on_ranks(4)
+def test_dcp_earlier_notes_and_another_order(tmp_path):
     saved = Saved(**NODES)
-    dcp.save({"optimizer": without_starts(saved.own)}, checkpoint_id=folder)
+    dcp.save({"optimizer": without_starts(saved.own)}, checkpoint_id=tmp_path)
     for planner in dcp.DefaultLoadPlanner, scape.LoadPlanner:
 
         def load(optimizer, planner=planner):
-            dcp.load({"optimizer": optimizer}, checkpoint_id=folder, planner=planner())
+            dcp.load({"optimizer": optimizer}, checkpoint_id=tmp_path, planner=planner())
 
         saved.expect_in(load, **OVERLAP, **NODES)
         with mock.patch("scape._state.load.Resharding", None):
@@ -144,12 +135,8 @@ def through_dcp(folder):
     saved.expect_in(saved.own, shapes=dict(reversed(SHAPES.items())))
 
 
-@pytest.mark.slow
-def test_dcp_earlier_notes_and_another_order(ranks, tmp_path):
-    ranks(4, through_dcp, tmp_path)
-
-
-def refusals():
+@on_ranks(2)
+def test_what_cannot_be_converted_is_refused_and_changes_nothing():
     def refuse(state, text, **options):
         job, twin = Job(**options), Job(**options)
         with pytest.raises(ValueError, match=text):
@@ -174,11 +161,8 @@ def refusals():
     refuse(whole, "rank 0: .*checksum", **NODES)
 
 
-def test_what_cannot_be_converted_is_refused_and_changes_nothing(ranks):
-    ranks(2, refusals)
-
-
-def without_notes():
+@on_ranks(2)
+def test_a_state_without_notes_is_converted():
     """ea9d5b1 saved no shapes."""
 
     def job(shape, **options):
@@ -197,11 +181,9 @@ def without_notes():
     expect_equal(by_tensor(loaded.optimizer), expected)
 
 
-def test_a_state_without_notes_is_converted(ranks):
-    ranks(2, without_notes)
-
-
-def equal_names():
+@pytest.mark.slow
+@on_ranks(2)
+def test_equal_names_are_not_guessed_apart():
     def make(**options):
         layers = [nn.Linear(16, 16, bias=False).to(machine.device()) for _ in range(2)]
         named = [item for layer in layers for item in layer.named_parameters()]
@@ -213,12 +195,13 @@ def equal_names():
         make(**NODES).load_state_dict(state)
 
 
-@pytest.mark.slow
-def test_equal_names_are_not_guessed_apart(ranks):
-    ranks(2, equal_names)
-
-
-def with_placeholders(release, case):
+@pytest.mark.filterwarnings("ignore:scape. the rank-local", "ignore:optimizer contains a param")
+@pytest.mark.parametrize(
+    "release, case",
+    [("ea9d5b1", "twice"), pytest.param("90aeb4c", "ignored", marks=pytest.mark.slow)],
+)
+@on_ranks(2)
+def test_released_states_with_placeholders_are_converted(release, case):
     make = runpy.run_path(str(FIXTURES / "generate_pytorch.py"))["model_and_parameters"]
     saved = torch.load(FIXTURES / release / "pytorch" / f"{case}.pt", weights_only=True)
     state = saved["optimizer"]
@@ -236,16 +219,9 @@ def with_placeholders(release, case):
         assert optimizer.report()["step"] == 3
 
 
-@pytest.mark.filterwarnings("ignore:scape. the rank-local", "ignore:optimizer contains a param")
-@pytest.mark.parametrize(
-    "release, case",
-    [("ea9d5b1", "twice"), pytest.param("90aeb4c", "ignored", marks=pytest.mark.slow)],
-)
-def test_released_states_with_placeholders_are_converted(ranks, release, case):
-    ranks(2, with_placeholders, release, case)
-
-
-def among_replicas(folder):
+@pytest.mark.slow
+@on_ranks(4)
+def test_the_replicas_of_an_fsdp2_model_exchange_their_parts(tmp_path):
     from torch.distributed.fsdp import fully_shard
 
     mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("replicas", "fsdp"))
@@ -256,13 +232,8 @@ def among_replicas(folder):
 
     saved = make()
     train(*saved, 6)
-    dcp.save({"optimizer": saved[1]}, checkpoint_id=folder)
+    dcp.save({"optimizer": saved[1]}, checkpoint_id=tmp_path)
     loaded = make(**OVERLAP)
-    dcp.load({"optimizer": loaded[1]}, checkpoint_id=folder)
+    dcp.load({"optimizer": loaded[1]}, checkpoint_id=tmp_path)
     expect_equal(by_tensor(loaded[1]), by_tensor(saved[1]))
     train(*loaded, 1)
-
-
-@pytest.mark.slow
-def test_the_replicas_of_an_fsdp2_model_exchange_their_parts(ranks, tmp_path):
-    ranks(4, among_replicas, tmp_path)

@@ -10,6 +10,7 @@ import scape
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from forking import on_ranks
 from reference import CLOSE, DENSE, SPARSE, gap, loss, mlp, no_warning, ours, theirs, train
 from torch import nn
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
@@ -114,7 +115,9 @@ def test_a_run_switches_from_adamw_and_back(ranks, count, options):
     ranks(count, there_and_back, options)
 
 
-def take_over(options):
+@pytest.mark.parametrize("options", [{}, pytest.param(OVERLAP, marks=pytest.mark.slow)])
+@on_ranks(2)
+def test_from_optimizer_keeps_moments_and_scheduler(options):
     models, dense = (mlp(), mlp()), {**DENSE, **options}
     for model in models:
         optimizer = theirs(model)
@@ -145,12 +148,8 @@ def take_over(options):
         assert loss(model, 99) < before
 
 
-@pytest.mark.parametrize("options", [{}, pytest.param(OVERLAP, marks=pytest.mark.slow)])
-def test_from_optimizer_keeps_moments_and_scheduler(ranks, options):
-    ranks(2, take_over, options)
-
-
-def wrong_states():
+@on_ranks(2)
+def test_a_wrong_state_is_refused_and_changes_nothing():
     model, twin = Mixed(), Mixed()
     optimizer, undisturbed = ours(model, SPARSE), ours(twin, SPARSE)
     for pair in (model, optimizer), (twin, undisturbed):
@@ -175,11 +174,8 @@ def wrong_states():
     assert gap(model, twin) == 0
 
 
-def test_a_wrong_state_is_refused_and_changes_nothing(ranks):
-    ranks(2, wrong_states)
-
-
-def format_of_0_2(folder):
+@on_ranks(2)
+def test_a_checkpoint_with_the_keys_of_0_2_resumes_bitwise(tmp_path):
     def make():
         model = mlp()
         return {"model": model, "optimizer": ours(model, SPARSE)}
@@ -189,13 +185,9 @@ def format_of_0_2(folder):
     state, rank = saved["optimizer"].state_dict(), str(dist.get_rank())
     groups = [{k: g[k] for k in ("lr", "weight_decay", "params")} for g in state["param_groups"]]
     old = {"state": {"ranks": 2, rank: state["state"][0]["scape"][rank]}, "param_groups": groups}
-    dcp.save({"model": saved["model"], "optimizer": old}, checkpoint_id=folder)
+    dcp.save({"model": saved["model"], "optimizer": old}, checkpoint_id=tmp_path)
     resumed = make()
-    dcp.load(resumed, checkpoint_id=folder)
+    dcp.load(resumed, checkpoint_id=tmp_path)
     for run in saved, resumed:
         train(*run.values(), range(6, 10))
     assert gap(saved["model"], resumed["model"]) == 0
-
-
-def test_a_checkpoint_with_the_keys_of_0_2_resumes_bitwise(ranks, tmp_path):
-    ranks(2, format_of_0_2, tmp_path)

@@ -8,6 +8,7 @@ import machine
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from traffic import Traffic
@@ -68,7 +69,8 @@ def test_it_counts_ddp_its_hooks_and_scape_as_the_kernel_does(ranks):
             assert received <= sent < 1.05 * received, method
 
 
-def count_collectives():
+@on_ranks(3)
+def test_each_collective_counts_what_a_ring_would_receive():
     rank, n = dist.get_rank(), 4 * 600
 
     def vector(length=600):
@@ -105,7 +107,3 @@ def count_collectives():
             call()
         call()  # is not counted
         assert traffic.received - before == expected, i
-
-
-def test_each_collective_counts_what_a_ring_would_receive(ranks):
-    ranks(3, count_collectives)

@@ -11,6 +11,7 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from manual_blocks import manual_blocks
 from reference import equal_on_all_ranks, flat, loss, mlp, ours, train
 from regrouping import Member
@@ -172,7 +173,8 @@ def test_ranks_share_a_gpu_and_resume_bitwise(ranks, tmp_path):
     ranks(2, on_one_gpu, tmp_path)
 
 
-def from_the_manual():
+@on_ranks(2)
+def test_the_argument_is_honoured_or_refused():
     (block,) = manual_blocks("transports.md", "python")
     model = mlp()
     optimizer = block(scape=scape, model=model).opt
@@ -185,10 +187,6 @@ def from_the_manual():
         ours(model, transport="host" if dist.get_rank() else None)
     with pytest.raises(RuntimeError, match="transport='nccl' needs GPUs and NCCL"):
         ours(model, transport="nccl", process_group=dist.new_group(backend="gloo"))
-
-
-def test_the_argument_is_honoured_or_refused(ranks):
-    ranks(2, from_the_manual)
 
 
 @pytest.mark.gpu_only
@@ -214,14 +212,11 @@ def test_a_node_dies(ranks, capfd):
         ranks(6, a_node_dies)
 
 
-def regrouped_on_nccl():
+@pytest.mark.gpu_only
+@on_ranks(2)
+def test_a_regroup_on_an_nccl_group_stays_on_the_host():
     model, optimizer = flat_job(RECOMMENDED, transport="host")
     train(model, optimizer, 2)
     assert optimizer.regroup(dist.new_group()).step == 2
     assert is_staged(optimizer._replica.comm.group, machine.device())
     assert equal_on_all_ranks(trained(model, optimizer)[0])
-
-
-@pytest.mark.gpu_only
-def test_a_regroup_on_an_nccl_group_stays_on_the_host(ranks):
-    ranks(2, regrouped_on_nccl)

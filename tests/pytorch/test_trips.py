@@ -13,6 +13,7 @@ import scape
 import torch
 import torch.distributed as dist
 from collective_log import logged
+from forking import on_ranks
 from scape._comm import communicator
 from scape._comm.host import mailbox
 from torch import nn
@@ -161,7 +162,8 @@ def test_a_delayed_step_takes_3_one_way_trips_on_any_number_of_ranks(
     assert messages > short if is_long else messages == short, messages
 
 
-def constructors():
+@on_ranks(2)
+def test_the_constructor_needs_no_collective_per_tensor():
     counts = []
     for depth in 5, 20:  # Both are large enough to ask, once per group, whether to prime.
         group = dist.new_group()
@@ -172,11 +174,8 @@ def constructors():
     assert counts[0] == counts[1] <= 6, counts
 
 
-def test_the_constructor_needs_no_collective_per_tensor(ranks):
-    ranks(2, constructors)
-
-
-def batches():
+@on_ranks(3)
+def test_tensors_of_any_kind_share_broadcasts_of_bounded_size():
     def tensors(seed):
         torch.manual_seed(seed)
         shapes = (), (0,), (3,), (5, 7), (300,)
@@ -188,7 +187,3 @@ def batches():
         communicator.Communicator(None, torch.device("cpu")).broadcast_all(own)
     assert all(map(torch.equal, own, tensors(0)))
     assert len(calls) == 5 and all(call.arguments.get("posted", 0) <= 1000 for call in calls)
-
-
-def test_tensors_of_any_kind_share_broadcasts_of_bounded_size(ranks):
-    ranks(3, batches)

@@ -9,6 +9,7 @@ import machine
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import equal_on_all_ranks, flat, gap, loss, mlp, no_warning, ours, theirs, train
 from torch import nn
 
@@ -76,13 +77,6 @@ def share_of_adamw(schedule, options, dtype):
     return run.progress() / Run(schedule, None).train(steps).progress()
 
 
-def keeps_up(schedule, options, dtype):
-    """So short a run lacks the updates of its last few steps, with or without turns."""
-    without_turns = share_of_adamw(Schedule(1, parts=1), options, dtype)
-    shares = share_of_adamw(schedule, options, dtype)
-    assert shares.min() > 0.93 * without_turns > 0.7, (shares, without_turns)
-
-
 @on_host
 @pytest.mark.parametrize(
     "schedule, options, dtype",
@@ -96,8 +90,12 @@ def keeps_up(schedule, options, dtype):
     ],
     ids=str,
 )
-def test_turns_cost_no_progress(ranks, schedule, options, dtype):
-    ranks(2, keeps_up, schedule, options, dtype)
+@on_ranks(2)
+def test_turns_cost_no_progress(schedule, options, dtype):
+    """So short a run lacks the updates of its last few steps, with or without turns."""
+    without_turns = share_of_adamw(Schedule(1, parts=1), options, dtype)
+    shares = share_of_adamw(schedule, options, dtype)
+    assert shares.min() > 0.93 * without_turns > 0.7, (shares, without_turns)
 
 
 def at_first_weights(part, step):
@@ -160,7 +158,8 @@ def deferred_of(optimizer):
     return {each.parameters[i].name: update.tolist() for i, update in each.turns.deferred.items()}
 
 
-def other_states():
+@on_ranks(2)
+def test_deferred_updates_outlast_resharding_and_new_parameters():
     run = Run(Schedule(6), {}).train(11)
     run.optimizer.deliver()
     deferred, state = deferred_of(run.optimizer), copy.deepcopy(run.optimizer.state_dict())
@@ -184,11 +183,9 @@ def other_states():
     assert deferred_of(run.optimizer) == deferred
 
 
-def test_deferred_updates_outlast_resharding_and_new_parameters(ranks):
-    ranks(2, other_states)
-
-
-def rewritten(options):
+@pytest.mark.parametrize("options", [{}, PLAIN], ids=str)
+@on_ranks(2)
+def test_a_reset_of_rewritten_weights_leaves_nothing(options):
     """The script restarts a frozen part, whose step in flight has an update for it."""
     run = Run(Schedule(3, resets=True), {"weight_decay": 0, **options}).train(17)
     run.model[0].load_state_dict(mlp().state_dict())
@@ -198,12 +195,10 @@ def rewritten(options):
     assert gap(run.model[0], mlp()) == 0
 
 
-@pytest.mark.parametrize("options", [{}, PLAIN], ids=str)
-def test_a_reset_of_rewritten_weights_leaves_nothing(ranks, options):
-    ranks(2, rewritten, options)
-
-
-def frozen_for_long(dtype):
+@on_host
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@on_ranks(2)
+def test_the_updates_of_a_long_freeze_stay_bounded(dtype):
     run = Run(Schedule(20), {}, dtype, lr=1e-4).train(21)
     first = run.model[0][0].weight
     first.data[0, 0] = -math.inf
@@ -217,9 +212,3 @@ def frozen_for_long(dtype):
     run.optimizer.deliver()
     assert first[0, 0] == -math.inf
     assert 0 < gap(first[1:], before[1:]) < 26 * 1e-4 + 2**-10  # the staleness bound, and one ulp
-
-
-@on_host
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-def test_the_updates_of_a_long_freeze_stay_bounded(ranks, dtype):
-    ranks(2, frozen_for_long, dtype)

@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from forking import on_ranks
 from reference import mlp, ours, train
 from regrouping import connect
 from scape._comm import long_waits
@@ -82,7 +83,9 @@ def test_a_rank_that_was_suspended_blames_no_peer(seconds, lines):
     assert mocks["log"].warning.call_count == lines
 
 
-def watched_once():
+@pytest.mark.gloo_only("no device takes part")
+@on_ranks(1)
+def test_the_watching_thread_keeps_no_wait_that_has_ended():
     checked = threading.Event()
     with mock.patch.object(long_waits.Wait, "check", lambda _: checked.set()):
         wait = long_waits.Wait(lambda: (0, []))
@@ -91,11 +94,6 @@ def watched_once():
         ended = weakref.ref(wait)
         del wait
     assert ended() is None
-
-
-@pytest.mark.gloo_only("no device takes part")
-def test_the_watching_thread_keeps_no_wait_that_has_ended(ranks):
-    ranks(1, watched_once)
 
 
 def traced():

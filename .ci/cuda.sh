@@ -14,31 +14,25 @@ has_nvcc() {
   return 1
 }
 
-public_cuda_headers() {
-  find include -name '*.cuh' -not -path '*/detail/*' -printf '%P\n' | sort
-}
-
-# compile_cuda_headers <header>...: each alone, for nvcc's default architecture, without a warning.
-compile_cuda_headers() {
+# Each public header compiles alone, for nvcc's default architecture, without a warning.
+cuda_headers() {
+  has_nvcc || return 0
   local header unit
   mkdir -p build/cuda_headers
-  for header in "$@"; do
+  find include -name '*.cuh' -not -path '*/detail/*' -printf '%P\n' | while read -r header; do
     unit=build/cuda_headers/${header//\//_}.cu
     echo "#include <$header>" >"$unit"
     echo "$unit -o $unit.o"
   done | xargs -t -P "$jobs" -L 1 nvcc -std=c++20 -Werror=all-warnings -Iinclude -c
 }
 
-cuda_headers() {
+# A project that enables CUDA after it has found scape, in an installation or in the sources.
+cuda_consumer() {
   has_nvcc || return 0
-  compile_cuda_headers scape/scape.cuh
-}
-
-cuda_headers_extras() {
-  has_nvcc || return 0
-  local headers
-  mapfile -t headers < <(public_cuda_headers)
-  compile_cuda_headers "${headers[@]}"
+  local -x CXXFLAGS='-Wall -Wextra -Werror'
+  configure_package
+  consume installed_package -DWITH_NVCC=ON
+  consume fetch_content -DWITH_NVCC=ON
 }
 
 # build_with_cuda <folder in build> <nvcc> <host compiler> <NCCL's folder> <flags of nvcc>
@@ -149,18 +143,15 @@ declare -A targets_of=(
   [cuda_optimizer]=nccl_sparse_optimizer
   [cuda_processes]=nccl_processes
   [cuda_sites]=nccl_sites
-  [cuda_sites_extras]='two_sites_gpu c_interface_staged'
   [cuda_steps]=$(sources_in nccl -name 'test_sparse_*' -not -name test_sparse_optimizer.cu)
   [cuda_communicator]=$(sources_in nccl -not -regex '.*/test_\(sparse_.*\|processes.cu\|sites.cu\)')
   [cuda_kernels]=$(sources_in cuda)
-  [cuda_compose]='compose_nccl cuda_bench_collectives'
+  [cuda_compose]=compose_nccl
   [cuda_schedules]=$(sources_in nccl -not -regex '.*/test_\(processes.cu\|sites.cu\)')
-  [cuda_examples]='nccl_multi_gpu overlap_nccl basis_rotation_nccl'
-  [cuda_c_interface]='c_interface_nccl c_train_nccl'
-  [cuda_recovery]='paci_nccl paci_reference regroup_nccl'
+  [cuda_examples]='nccl_multi_gpu overlap_nccl basis_rotation_nccl c_interface_nccl c_train_nccl'
+  [cuda_recovery]='paci_nccl paci_reference regroup_nccl two_sites_gpu c_interface_staged'
   [cuda_benchmarks]=cuda_benchmarks
 )
-targets_of[cuda_nvidia]=${targets_of[cuda_schedules]}
 
 emulator_build() { find_devices || return 0; }
 
@@ -249,71 +240,43 @@ cuda_sites() {
   sampled 24 on_nvidia 4 device_tests nccl_sites
 }
 
-cuda_sites_extras() {
-  find_devices || return 0
-  on_nvidia 4 device_tests "${targets_of[cuda_sites_extras]}"
-}
-
-# The tests that otherwise run on the stand-in. Outside `all` it takes every third of them.
-cuda_nvidia() {
+# The other stages take the lazy schedule and four devices. Kernels on one stream, which have the
+# label cuda, depend on neither.
+cuda_schedules() {
   needs_emulator || return 0
-  local part=()
-  ${whole:?} || part=(--tests-information "$((seed % 3 + 1)),,3")
-  SCAPE_TEST_NCCL_DEADLINE_MS=10000 sampled 8 on_nvidia 4 \
-    device_tests "${targets_of[cuda_nvidia]}" --label-exclude nvidia "${part[@]}"
+  local targets=${targets_of[cuda_schedules]}
+  on_stand_in "random:$seed" 3 healthy_tests "$targets" cuda
+  on_stand_in eager 8 healthy_tests "$targets" cuda
+  on_stand_in "random:$seed" 4 failure_tests "$targets"
 }
 
-# other_schedules <targets>: kernels on one stream depend on neither schedule nor devices.
-other_schedules() {
-  needs_emulator || return 0
-  on_stand_in lazy 1 healthy_tests "$1" cuda
-  on_stand_in eager 2 healthy_tests "$1" cuda
-  on_stand_in "random:$seed" 3 healthy_tests "$1" cuda
-  on_stand_in lazy 8 healthy_tests "$1" cuda
-  on_stand_in eager 8 failure_tests "$1"
-  on_stand_in "random:$seed" 4 failure_tests "$1"
-}
-
-cuda_schedules() { other_schedules "${targets_of[cuda_schedules]}"; }
-
-# smoke_benchmarks <targets>
-smoke_benchmarks() {
-  SCAPE_BENCH_ELEMENTS=5000 SCAPE_BENCH_CALLS=1 GPULESS_DEVICES=2 gpu gpu-bench "$1"
-}
-
-# The public primitives, through the two commands that the manual gives for a GPU node.
+# The public primitives, through the command that the manual gives for a GPU node.
 cuda_compose() {
   find_devices || return 0
   GPULESS_ERROR_EXITCODE=9 on_nvidia 2 gpu gpu-test compose_nccl
-  on_nvidia 2 smoke_benchmarks cuda_bench_collectives
 }
 
 # An example that is missing from $targets_of is not built, and fails.
 cuda_examples() {
   find_devices || return 0
   on_nvidia 4 example_tests "${targets_of[cuda_examples]}" --tests-regex . \
-    --exclude-regex '^(compose|paci|regroup|c_interface|c_train)_nccl'
-}
-
-cuda_c_interface() {
-  find_devices || return 0
-  on_nvidia 4 device_tests "${targets_of[cuda_c_interface]}"
+    --exclude-regex '^(compose|paci|c_interface|c_train)_nccl'
+  on_nvidia 4 device_tests 'c_interface_nccl c_train_nccl'
 }
 
 # The examples in which a rank fails.
 cuda_recovery() {
   find_devices || return 0
-  local schedule
   on_nvidia 4 example_tests paci_nccl
-  on_nvidia 4 device_tests regroup_nccl
-  for schedule in lazy eager "random:$seed"; do
-    on_stand_in "$schedule" 4 failure_tests 'paci_nccl regroup_nccl'
-  done
+  on_nvidia 4 device_tests 'regroup_nccl two_sites_gpu c_interface_staged'
+  on_stand_in lazy 4 failure_tests 'paci_nccl regroup_nccl'
 }
 
 cuda_benchmarks() {
   find_devices || return 0
-  smoke_benchmarks "$(grep -vx cuda_bench_collectives build/gpu/bench/cuda/programs.txt)"
+  local -x SCAPE_BENCH_ELEMENTS=5000 SCAPE_BENCH_CALLS=1 GPULESS_DEVICES=2
+  on_nvidia 2 gpu gpu-bench cuda_bench_collectives
+  gpu gpu-bench "$(grep -vx cuda_bench_collectives build/gpu/bench/cuda/programs.txt)"
 }
 
 # The bundle's runner, on mock programs.

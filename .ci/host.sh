@@ -21,10 +21,12 @@ tools() {
     shellcheck
 }
 
-quick_tools() { sh cmake/bootstrap.sh install ninja-build clang-format doctest-dev python3; }
-
-# The primitives, and the optimizer with the recommended settings.
-quick_tests() {
+# The cheap checks, and the tests of the primitives and of the recommended optimizer.
+quick() {
+  sh cmake/bootstrap.sh install ninja-build clang-format doctest-dev python3
+  format
+  layers
+  docs
   cmake -S . -B build/quick -G Ninja -DSCAPE_BUILD_{EXAMPLES,BENCH}=OFF -DSCAPE_TEST_{ALL,PACKAGE}=OFF \
     -DSCAPE_{NATIVE,WERROR}=ON -DSCAPE_MERGE_TESTS=OFF
   cmake --build build/quick --parallel "$jobs" --target test_damping test_primitives
@@ -41,15 +43,6 @@ tests_extras_build() { SCAPE_BUILD_ONLY=1 bootstrap test-all; }
 tests() { bootstrap test; }
 tests_extras() { bootstrap test-all; }
 
-# The C interface on CPUs. The stage tests_extras has these tests too.
-c_interface() {
-  cmake -S . -B build/c_interface -G Ninja -DSCAPE_{GLOO,MPI,NATIVE,WERROR}=ON \
-    -DSCAPE_BUILD_BENCH=OFF "-DCMAKE_CXX_FLAGS_RELEASE=-O0 $(less_gc)"
-  cmake --build build/c_interface --parallel "$jobs" --target c_interface_{host,mpi} \
-    c_train_{gloo,mpi}
-  run_tests c_interface --tests-regex '^(c_interface_host|mpi_c_interface|mpi_c_train_mpi|manual.c$)'
-}
-
 # The manual's links, names and commands. The tests stage has them too.
 docs() {
   sh tests/docs.sh .
@@ -59,16 +52,25 @@ docs() {
 # The documentation site. A broken link or anchor fails it, as does a page outside the navigation.
 site() { sh cmake/bootstrap.sh docs; }
 
-# The API reference, and two ways to use an installation. test-all has the others.
+# The library alone, for consume().
+configure_package() {
+  cmake -S . -B build/package -G Ninja -DSCAPE_BUILD_{TESTS,EXAMPLES,BENCH}=OFF
+}
+
+# consume <way of tests/consumer/check.cmake> [<cmake argument of the consumer's project>]
+consume() {
+  local build=$PWD/build/package
+  cmake "-DWAY=$1" "-DSOURCE=$PWD" "-DBUILD=$build" "-DWORK=$build/$1" -DGENERATOR=Ninja \
+    "-DVERSION=$(sed -n 's/^Version: //p' "$build/scape.pc")" "-DCXX=${CXX:-c++}" \
+    "-DOPTIONS=${2:-}" -P tests/consumer/check.cmake | sed '/^-- Installing/d'
+}
+
+# The API reference, and two ways to use an installation. test-all has every way.
 package() {
-  local way build=$PWD/build/package
-  cmake -S . -B "$build" -G Ninja -DSCAPE_BUILD_{TESTS,EXAMPLES,BENCH}=OFF
-  cmake --build "$build" --target api_docs
-  for way in pkg_config binary_archives; do
-    cmake "-DWAY=$way" "-DSOURCE=$PWD" "-DBUILD=$build" "-DWORK=$build/$way" -DGENERATOR=Ninja \
-      "-DVERSION=$(sed -n 's/^Version: //p' "$build/scape.pc")" "-DCXX=${CXX:-c++}" \
-      -P tests/consumer/check.cmake | sed '/^-- Installing/d'
-  done
+  configure_package
+  cmake --build build/package --target api_docs
+  consume pkg_config
+  consume binary_archives
 }
 
 # Trains with the packages of Conan and vcpkg. Neither tool asks a server for anything.
@@ -130,7 +132,7 @@ lint_types() {
     --cache-dir=build/lint/mypy_user tests/consumer/typed_script.py
 }
 
-# The same, but clang-tidy checks only the files that differ from the base.
+# As lint, but clang-tidy checks only the files that differ from the base.
 lint_changed() {
   local base=${SCAPE_CI_BASE:-$(git log -1 --format=%H -- include/scape/version.hpp)}
   python3 .ci/lint_self_test.py
@@ -159,7 +161,7 @@ tsan_build() { build_tests tsan tsan_tests; }
 # sanitize asan|tsan
 sanitize() { sampled 10 run_tests "$1" --label-regex "^$1\$"; }
 
-# The step, and the reader of checkpoints.
+# test_checkpoint trains, saves and loads, so ASan sees both the host step and the checkpoint reader.
 asan_sample_build() { build_tests asan test_checkpoint; }
 asan_sample() { sampled 10 build/asan/tests/test_checkpoint; }
 
@@ -168,21 +170,14 @@ tsan() { sanitize tsan; }
 
 # The communicator with MPICH: the tests above use Open MPI. Compiled for the oldest machine of the
 # architecture, for which top-k has a path of its own.
-mpich_build() { CXXFLAGS=$(less_gc) build_tests mpich mpich_tests; }
+mpich_build() { test_all=ON CXXFLAGS=$(less_gc) build_tests mpich mpich_tests; }
 mpich() { run_tests mpich --label-regex '^mpich$'; }
 
-mpich_extras_build() { test_all=ON mpich_build; }
-mpich_extras() { mpich; }
-
-# build_benchmarks <target>...
-build_benchmarks() {
+bench_build() {
   CXXFLAGS=$(less_gc) LDFLAGS=$(fast_linker) \
     cmake --preset bench -G Ninja -DSCAPE_{GLOO,MPI}=ON -DCMAKE_CXX_FLAGS_RELEASE=-O0
-  cmake --build build/bench --parallel "$jobs" --target "$@"
+  cmake --build build/bench --parallel "$jobs"
 }
-
-bench_build() { build_benchmarks bench_step collectives_threads; }
-bench_extras_build() { build_benchmarks all; }
 
 open_mpi=(mpirun.openmpi --allow-run-as-root --oversubscribe --mca btl 'self,vader'
   --mca btl_vader_single_copy_mechanism none)
@@ -210,18 +205,13 @@ over_gloo() {
   for rank in "${others[@]}"; do wait "$rank"; done
 }
 
-# A kernel's benchmark and a collective's, to see that they run; the times mean nothing.
+# Runs the host's benchmarks at a tiny size; the times mean nothing.
 bench() {
-  local programs=$PWD/build/bench/bench
-  time_kernels "$programs/bench_step"
-  time_collectives "$programs/collectives/collectives_threads"
-}
-
-bench_extras() {
   local benchmark programs=$PWD/build/bench/bench
   rm -rf "$programs/checkpoint/files"
   "$programs/checkpoint/bench_restart" "$programs/checkpoint/files" 20000
   for benchmark in "$programs"/bench_*; do time_kernels "$benchmark"; done
+  time_collectives "$programs/collectives/collectives_threads"
   time_collectives "${open_mpi[@]}" -n 3 "$programs/collectives/collectives_mpi"
   time_collectives over_gloo "$programs/collectives/collectives_gloo"
   over_gloo "$programs/hidden_step" 20000 0 | grep 'delay 0'

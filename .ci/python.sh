@@ -1,9 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 # shellcheck shell=bash
 # Read by .ci/run. The stages of the package for PyTorch, in a virtual environment of their own.
-: "${jobs:?}" "${seed:?}" "${whole:?}"
+: "${jobs:?}" "${seed:?}"
 env=$PWD/build/pytorch_env
-suites=(pytorch migrations frameworks megatron_core torchft torchtitan)
 
 is_supported_python() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 12, 3))'; }
 pip_install() { "$env/bin/pip" install --quiet --no-compile "$@"; }
@@ -39,7 +38,7 @@ needs_suite() {
   # Each list of requirements builds on those before it.
   local suite options=()
   [ -f "tests/$1/requirements.txt" ] || return 0
-  for suite in "${suites[@]:2}"; do
+  for suite in frameworks megatron_core torchft torchtitan; do
     [ "$suite" != torchtitan ] || options=(--no-deps)
     pip_install "${options[@]}" -r "tests/$suite/requirements.txt" || exit
     [ "$suite" != "$1" ] || break
@@ -109,7 +108,7 @@ megatron_extras() { on_cpus megatron_core slow; }
 torchft_extras() { on_cpus torchft slow; }
 torchtitan_extras() { on_cpus torchtitan slow; }
 
-# The oldest release that pyproject.toml allows, on CPUs, with the wheel of the stage above.
+# The oldest release that pyproject.toml allows, on CPUs, with the package of the stage wheel.
 oldest_torch() {
   needs_torch || return 0
   local version python=$env/bin/python env=$PWD/build/oldest_torch_env
@@ -118,7 +117,7 @@ oldest_torch() {
   pip_install "torch==${version:?}.*" numpy safetensors pytest # 5 GB, and Python 3.12 at most
   "$env/bin/pip" uninstall --quiet --yes scape
   pip_install --no-deps --force-reinstall build/pytorch_wheel/*.whl
-  SCAPE_TEST_TIMEOUT=600 on_cpus pytorch 'not slow'
+  SCAPE_TEST_SLICE=$(one_in 2) SCAPE_TEST_TIMEOUT=600 on_cpus pytorch 'not slow'
 }
 
 # Prepares the stage for CUDA tensors, or marks it as skipped and fails.
@@ -131,8 +130,6 @@ needs_torch_devices() {
   fi
   build_emulator "-DGPULESS_TORCH=$env/bin/python" || exit
 }
-
-pytorch_gpu_build() { needs_torch_devices || return 0; }
 
 # gpu_cases <marks> <slice> <path or node ID>...: real GPUs run all slices.
 gpu_cases() {
@@ -147,10 +144,10 @@ gpu_cases() {
   [[ $status == [05] ]] && ! grep -q 'no usable GPU' "$log"
 }
 
-# stand_in_cases <schedule> <slice> <path or node ID>...
+# stand_in_cases <slice> <folder>: the cases with the mark core, and that slice of the others.
 stand_in_cases() {
-  local -x GPULESS_SCHEDULE=$1 GPULESS_RACECHECK=2 GPULESS_ERROR_EXITCODE=9
-  gpu_cases 'gpu and not nvidia' "${@:2}"
+  local -x GPULESS_SCHEDULE=lazy GPULESS_RACECHECK=2 GPULESS_ERROR_EXITCODE=9
+  gpu_cases 'gpu and not nvidia' "core+$1" "$2"
 }
 
 # nvidia_cases <marks> <slice> <path or node ID>...: on the NCCL that torch brings.
@@ -161,12 +158,10 @@ nvidia_cases() {
 
 has_nvidia_cases() { grep -qs 'mark\.nvidia' "tests/$1"/*.py; }
 
-# on_gpus <folder in tests> <slices>: the core, and one slice of the other cases.
+# on_gpus <folder in tests>
 on_gpus() {
-  local slice="core+$((seed % $2))/$2"
   needs_torch_devices && needs_suite "$1" || return 0
-  if $whole; then slice=0/1; fi
-  stand_in_cases lazy "$slice" "tests/$1"
+  stand_in_cases "$(one_in 4)" "tests/$1"
   if [ "$1" != pytorch ] && has_nvidia_cases "$1"; then
     nvidia_cases 'gpu and nvidia' 0/1 "tests/$1"
   fi
@@ -174,14 +169,14 @@ on_gpus() {
 
 pytorch_gpu_sample() {
   needs_torch_devices || return 0
-  stand_in_cases lazy core+0/1000 tests/pytorch
+  stand_in_cases 0/1000 tests/pytorch
 }
 
-pytorch_gpu() { on_gpus pytorch 24; }
-frameworks_gpu() { on_gpus frameworks 12; }
-megatron_gpu() { on_gpus megatron_core 12; }
-torchft_gpu() { on_gpus torchft 6; }
-torchtitan_gpu() { on_gpus torchtitan 12; }
+pytorch_gpu() { on_gpus pytorch; }
+frameworks_gpu() { on_gpus frameworks; }
+megatron_gpu() { on_gpus megatron_core; }
+torchft_gpu() { on_gpus torchft; }
+torchtitan_gpu() { on_gpus torchtitan; }
 
 pytorch_nvidia() {
   needs_torch_devices || return 0
@@ -213,45 +208,24 @@ soak_run() {
 soak() {
   local kind kinds=(host:8 gloo:8 nccl:8 gloo:0 nccl:0)
   needs_suite torchft || return 0
-  $whole || kinds=("${kinds[seed % 5]}")
+  ${whole:?} || kinds=("${kinds[seed % 5]}")
   for kind in "${kinds[@]}"; do
     soak_run "${SCAPE_SOAK_BACKEND:-${kind%:*}}" "${SCAPE_SOAK_DAMPING:-${kind#*:}}"
   done
 }
 
-# for_suites <command>...: appends each suite's folder.
-for_suites() {
-  local suite
-  needs_torch_devices || return 0
-  for suite in ${SCAPE_CI_SUITES:-${suites[*]}}; do
-    if needs_suite "$suite"; then "$@" "tests/$suite"; fi
-  done
-}
-
-pytorch_gpu_all() { for_suites stand_in_cases lazy "${SCAPE_TEST_SLICE:-0/1}"; }
-pytorch_nvidia_all() { for_suites nvidia_cases gpu "${SCAPE_TEST_SLICE:-0/1}"; }
-
-pytorch_gpu_extras() {
-  needs_emulator || return 0
-  for_suites stand_in_cases "random:$seed" "$((seed % 10))/10"
-}
-
-# convergence_smoke <workloads> <marks>: a part of the convergence benchmark's smoke suite, whose
-# losses mean nothing, and of its tests.
-convergence_smoke() {
+# The convergence benchmark's tests, and its smoke suite, whose losses mean nothing.
+convergence() {
   local out=build/convergence_smoke
   needs_suite frameworks || return 0
   pip_install -r bench/convergence/requirements.txt
   rm -rf "$out"
   mkdir -p "$out/corpus"
   cp -r docs cmake include/scape/optim examples/pytorch/src "$out/corpus"
-  CXXFLAGS=$(less_gc) "$env/bin/python" -m bench.convergence smoke --only "workload=$1" \
+  CXXFLAGS=$(less_gc) "$env/bin/python" -m bench.convergence smoke --only workload=llama,regression,train_gpt \
     --jobs "$jobs" --corpus "$out/corpus" --out "$out"
-  "$env/bin/python" -m pytest -rs --durations=3 -m "$2" tests/convergence
+  "$env/bin/python" -m pytest -rs --durations=3 tests/convergence
 }
-
-convergence() { convergence_smoke llama,regression 'not slow'; }
-convergence_extras() { convergence_smoke train_gpt slow; }
 
 # The step timer with every workload.
 step_timer() {

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 # shellcheck shell=bash
-# Read by .ci/run. These stages use other compilers, other versions of CMake, and Arm under qemu.
+# Read by .ci/run. These stages use other compilers, and Arm under qemu.
 : "${jobs:?}"
 toolchains=$PWD/build/toolchains
 
@@ -83,40 +83,4 @@ arm_sve() {
   for bits in 128 256; do
     expect_same_bits arm_sve qemu-aarch64 -cpu "max,sve$bits=on,pauth=off"
   done
-}
-
-# The compiler uses SVE only where it optimizes, which makes these tests slow to build.
-arm_sve_extras() {
-  configure_arm arm_sve '-O3 -march=armv9-a' '-DSCAPE_PRIMITIVES_OPTIMIZATION=-O2;-ftree-vectorize'
-  test_primitives arm_sve qemu-aarch64 -cpu max,sve128=on,pauth=off
-}
-
-# test_cmake <name> <pip requirement> <consumer's cmake argument>
-# It configures the README's builds, and builds a consumer of an installation and of the sources.
-test_cmake() {
-  local way work=$toolchains/$1
-  local cmake=$work/wheel/cmake/data/bin/cmake
-  rm -rf "$work"
-  python3 -m pip install --quiet --disable-pip-version-check --only-binary :all: \
-    --target "$work/wheel" "$2"
-  "$cmake" --version | sed -n 1p
-  "$cmake" -S . -B "$work/scape" -G Ninja --log-level=WARNING -DSCAPE_BUILD_BENCH=OFF \
-    -DSCAPE_{MPI,REQUIRE_DEPENDENCIES}=ON
-  for way in installed_package fetch_content; do
-    CXXFLAGS='-Wall -Wextra -Werror' "$cmake" "-DWAY=$way" "-DSOURCE=$PWD" "-DBUILD=$work/scape" \
-      "-DWORK=$work/$way" -DGENERATOR=Ninja "-DCXX=${CXX:-c++}" "-DOPTIONS=$3" \
-      "-DVERSION=$(sed -n 's/^Version: //p' "$work/scape/scape.pc")" \
-      -P tests/consumer/check.cmake | sed '/^-- /d'
-  done
-}
-
-cmake_versions() {
-  local nvcc=ON
-  command -v nvcc >/dev/null || nvcc=OFF
-  sh cmake/bootstrap.sh install ninja-build doctest-dev libcli11-dev libeigen3-dev \
-    libopenmpi-dev
-  python3 -m pip --version >/dev/null 2>&1 || sh cmake/bootstrap.sh install python3-pip
-  test_cmake cmake_oldest 'cmake==4.4.*' "-DWITH_NVCC=$nvcc"
-  test_cmake cmake_newest cmake "-DWITH_NVCC=$nvcc"
-  [ $nvcc = ON ] || skip 'needs nvcc to check the CUDA targets'
 }

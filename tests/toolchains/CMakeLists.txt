@@ -3,7 +3,6 @@
 cmake_minimum_required(VERSION 4.4)
 project(scape_toolchains LANGUAGES CXX)
 
-set(SCAPE_PRIMITIVES_OPTIMIZATION -Og CACHE STRING "Optimization flags of the primitives' tests")
 file(REAL_PATH ../.. root)
 set(CMAKE_DISABLE_FIND_PACKAGE_CUDAToolkit ON)
 add_subdirectory(${root} scape)
@@ -37,5 +36,4 @@ target_link_libraries(primitives PRIVATE scape::scape)
 target_include_directories(primitives PRIVATE ${root}/tests ${PROJECT_BINARY_DIR})
 target_include_directories(primitives SYSTEM PRIVATE ${PROJECT_BINARY_DIR}/third_party)
 target_compile_definitions(primitives PRIVATE DOCTEST_CONFIG_SUPER_FAST_ASSERTS)
-target_compile_options(primitives PRIVATE
-  ${SCAPE_PRIMITIVES_OPTIMIZATION} $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)
+target_compile_options(primitives PRIVATE -Og $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)

@@ -34,7 +34,7 @@ from ._checkpoints.folder import (
     is_complete,
 )
 from ._checkpoints.loading import load_checkpoint, load_of_guide
-from ._checkpoints.recovery import Recovery, expect_none, together, warn
+from ._checkpoints.recovery import Recovery, expect_none, gathered, together, warn
 from ._checkpoints.sites import Sites
 from ._checkpoints.snapshot import Sizes, Snapshot, shared_files
 from ._checkpoints.state import State
@@ -270,8 +270,8 @@ class Checkpoints:
         """Returns the newest step that each site holds whole, or None, by the site's first rank.
         Every rank calls it. It does not wait for the copies, and reads only the files' names."""
         sites, folder = self._connected().sites, self._folder
-        own = together(sites.channel, lambda: (folder.listing(), folder.records()))
-        listings, records = zip(*sites.channel.gather(own))
+        every = gathered(sites.channel, lambda: (folder.listing(), folder.records()))
+        listings, records = zip(*every)
         return sites.whole_steps(sites.merged(listings), [*chain(*records)])
 
     @contextmanager
@@ -355,9 +355,9 @@ class Checkpoints:
     def _begin_run(self, sites: Sites, every: list[_Intent]) -> Run:
         """Collective. Records the run in all folders, which bars every earlier job from them."""
         folder, channel, step = self._folder, sites.channel, every[0].step
-        own = together(channel, lambda: (folder.listing(), folder.records()))
-        gathered = channel.gather((*own, self._back_to, secrets.randbits(32)))
-        listings, names, backs, (nonce, *_) = zip(*gathered)
+        own = self._back_to, secrets.randbits(32)
+        reports = gathered(channel, lambda: (folder.listing(), folder.records(), *own))
+        listings, names, backs, (nonce, *_) = zip(*reports)
         held, records = sites.merged(listings), [*{*chain(*names)}]
         parent = _latest(each.parent for each in every)
         back_to = next((b for b, each in zip(backs, every) if each.parent == parent), None)

@@ -31,7 +31,7 @@ from .._model.matrices import Layer, SavedLayer
 from .._model.parallel import describe
 from .._state.format import KEY, Parts, read_notes, record_key
 from .._state.packing import to_entry
-from .._state.record import Record
+from .._state.record import Record, verified
 from .._state.replica_keys import all_replicas, replicas_in
 from .._state.saved_turns import DEFERRED, unpack_deferred
 from .._state.stored import Stored
@@ -141,16 +141,15 @@ def _parts_of_set(parts: Parts, replicas: list[str], b: int, weights: list[torch
         packed = bytearray(zlib.compress(json.dumps(notes).encode()))
         found[f"{number}-notes"] = torch.frombuffer(packed, dtype=torch.uint8)
         found[str(number)] = _read_by_range(parts[record_key(rank, b)])
-        found[f"{number}-checksums"] = parts[f"{record_key(rank, b)}-checksums"]
         if deferred := unpack_deferred(parts.get(f"{rank}{DEFERRED}")):
             found[f"{number}{DEFERRED}"] = to_entry([deferred[b]])
     return found
 
 
 def _read_by_range(record: torch.Tensor) -> Stored:
-    """Only the ranges that are read are then verified again, and stay in memory."""
+    """A load then copies only the ranges that it reads."""
     data = memoryview(record.numpy())
-    return Stored(lambda begin, end: bytes(data[begin:end]), len(data))
+    return verified(Stored(lambda begin, end: bytes(data[begin:end]), len(data)))
 
 
 def _deliver(header: dict[str, Any], b: int, weights: list[torch.Tensor], parts: Parts) -> None:

@@ -16,7 +16,7 @@ from .._frameworks import deliver_after_load
 from .._watch.audit import listed
 from . import migrations
 from .final_weights import deliver
-from .recovery import Recovery, expect_none, together
+from .recovery import Recovery, expect_none, gathered, together
 from .restoration import Restoration
 from .shards import shard_of
 from .sites import Sites
@@ -50,9 +50,7 @@ def load_checkpoint(sites: Sites, state: State, recovery: Recovery) -> int:
         has_optimizers = state.optimizers.keys() >= {*header["optimizers"]}
         return header["place"] == place and has_optimizers and all(fit)
 
-    reports = channel.gather(
-        (together(channel, needs_only_own_files), place[0], generator_ids(state))
-    )
+    reports = gathered(channel, lambda: (needs_only_own_files(), place[0], generator_ids(state)))
     is_same = all(each for each, *_ in reports)
     recovery.fetch(header["files"] if header and is_same else range(key[3]))
 
@@ -90,7 +88,7 @@ def load_checkpoint(sites: Sites, state: State, recovery: Recovery) -> int:
 def load_of_guide(sites: Sites, state: State, last: int | None) -> int:
     """Collective. Loads what the guide of 0.8.0 wrote, and returns its step, or 0 if nothing."""
     channel, folder = sites.channel, sites.folder.path
-    every = channel.gather(together(channel, lambda: migrations.newest_of_guide(folder, last)))
+    every = gathered(channel, lambda: migrations.newest_of_guide(folder, last))
     if (newest := max(filter(None, every), default=None)) is None:
         return 0
     lacking = f"its folder lacks '{newest[1]}' of step {newest[0]}; copy it from another site"

@@ -30,15 +30,25 @@ def expect_none(failures: Iterable[str | None], cause: Exception | None = None) 
             raise CheckpointError(f"scape, rank {rank}: {text}") from cause
 
 
-def together(channel: SideChannel, work: Callable[[], T]) -> T:
-    """Collective. Calls `work`, and raises CheckpointError on all ranks if it fails on one."""
+def gathered(channel: SideChannel, work: Callable[[], T]) -> list[T]:
+    """Collective. Returns what `work` returns on each rank, which must be plain data. If it fails
+    on one rank, all raise CheckpointError."""
     try:
         result = work()
     except Exception as error:  # The other ranks must learn of every error.
-        expect_none(channel.gather(without_prefix(error) or repr(error)), error)
+        reports = channel.gather((without_prefix(error) or repr(error), None))
+        expect_none((failure for failure, _ in reports), error)
         raise
-    expect_none(channel.gather(None))
-    return result
+    failures, results = zip(*channel.gather((None, result)))
+    expect_none(failures)
+    return [*results]
+
+
+def together(channel: SideChannel, work: Callable[[], T]) -> T:
+    """Collective. Like gathered(), but each rank keeps its result."""
+    results: list[T] = []
+    gathered(channel, lambda: results.append(work()))
+    return results[0]
 
 
 def warn(sites: Sites, text: str) -> None:
@@ -61,11 +71,11 @@ class Recovery:
     def __init__(self, sites: Sites, last: int | None, is_exact: bool = False) -> None:
         """With `is_exact`, it gives up no step for the sake of a whole checkpoint."""
         self._sites, folder = sites, sites.folder
-        own = together(
+        every = gathered(
             sites.channel,
             lambda: (folder.listing(), folder.records(), FIRST_SAVE in folder.names()),
         )
-        listings, records, are_new = zip(*sites.channel.gather(own))
+        listings, records, are_new = zip(*every)
         self.found, self._records = sites.merged(listings), [*{*chain(*records)}]
         self._intact, self._is_first_save = deepcopy(self.found), all(are_new)
         self._faults: list[str] = []
@@ -130,15 +140,16 @@ class Recovery:
                 if isinstance(content := sites.folder.verified(key, part), str):
                     found[part] = content
                     continue
-                self._contents[key, part] = content
                 if "place" in content.header:
                     found[part] = _summary(content.header, part)
+                if part == own or part not in found:  # Little of another rank's file is read again.
+                    self._contents[key, part] = content
             return found
 
         check = in_background(examine)
         *_, _ = sites.meet([check], lambda: None)
         self._headers[key] = {}
-        for rank, report in enumerate(sites.channel.gather(together(sites.channel, check.result))):
+        for rank, report in enumerate(gathered(sites.channel, check.result)):
             for part, each in report.items():
                 if isinstance(each, str):
                     self._intact[sites.of_rank[rank]][key].discard(part)

@@ -13,7 +13,7 @@ import torch
 
 from .._comm.notices import announce
 from .._state.format import FAILED, Parts, rank_of
-from .._state.record import Record
+from .._state.record import Record, verified
 from .._torch.internals import pytree
 from . import migrations, serialization
 from .folder import Part
@@ -122,7 +122,7 @@ class SavedCheckpoint:
                 parts = parts_in(value)
                 parts.update(self.optimizer_parts(ranks[1:], name))
                 for record in parts.values():
-                    record._scape_is_verified = True
+                    verified(record)
                 if self.present:
                     _mark_as_incomplete(value, parts)
         return values

@@ -9,8 +9,8 @@ not cross the link.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
-from functools import partial
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import torch
@@ -92,6 +92,15 @@ def _storage_id(tensor: torch.Tensor) -> tuple[int, int]:
     return storage.data_ptr(), storage.nbytes()
 
 
+def _without_gaps(tensor: torch.Tensor) -> torch.Tensor:
+    if (
+        tensor.is_contiguous()
+        or tensor.stride() == torch.empty_like(tensor, device="meta").stride()
+    ):
+        return tensor
+    return tensor.detach().clone()
+
+
 class Snapshot:
     """Serializes this rank's state. It refers to the large tensors until parts() has copied them.
 
@@ -102,7 +111,8 @@ class Snapshot:
 
     def __init__(self, state: State, values: Mapping[str, Any]) -> None:
         self._state = state
-        self._hashes: dict[tuple[int, int], tuple[torch.Tensor, int]] = {}
+        self._hashes: dict[tuple[int, int], int] = {}  # by address and bytes
+        self._kept: list[torch.Tensor] = []  # These keep those addresses from reuse.
         self._seen: list[torch.Tensor] = []
         # Each large storage has its number, a tensor in it, and the range of bytes that is in use.
         self._spans: dict[tuple[int, int], tuple[int, torch.Tensor, int, int]] = {}
@@ -114,23 +124,24 @@ class Snapshot:
         shards = [each for *_, each in self._shards]
         self._entries.append(serialization.dumps(shards, partial(self._tensor, None)))
 
-        self._bytes: list[torch.Tensor] = []
+        self._bytes = [
+            t.new_empty(0, dtype=torch.uint8).set_(t.untyped_storage(), begin, [end - begin])
+            for _, t, begin, end in self._spans.values()
+        ]
+        live = [i for i, storage in enumerate(self._spans) if storage not in self._records]
         self._indices: dict[str, int] = {}
-        for storage, (i, tensor, begin, end) in self._spans.items():
-            whole = tensor.new_empty(0, dtype=torch.uint8).set_(tensor.untyped_storage())
-            self._bytes.append(whole[begin:end])
-            if storage not in self._records:
-                # Equal tensors of one rank stay apart, since they may change apart after a load.
-                content = f"{self._hash(self._bytes[i]):x}-{end - begin}"
-                while content in self._indices:
-                    content = digest(content).hex()
-                self._indices[content] = i
+        for i, value in zip(live, self._hashed([self._bytes[i] for i in live])):
+            # Equal tensors of one rank stay apart, since they may change apart after a load.
+            content = f"{value:x}-{self._bytes[i].nbytes}"
+            while content in self._indices:
+                content = digest(content).hex()
+            self._indices[content] = i
         self.sizes = {content: self._bytes[i].nbytes for content, i in self._indices.items()}
         self._header = self._description(values)
         self.weights = {}
         for name, optimizer in state.optimizers.items():
             exempt = optimizer._replica.audit.tables.unequal
-            hashes = [self._hash(p.tensor) for p in state.trained(name) if p not in exempt]
+            hashes = self._hashed(p.tensor for p in state.trained(name) if p not in exempt)
             self.weights[name] = job_ranks(optimizer._replica.replicas.group), digest(hashes)
 
     def parts(
@@ -170,7 +181,10 @@ class Snapshot:
             tensors = map(local, (*entry.parameters(), *entry.buffers()))
             lent = {*map(_storage_id, filter(_is_dense, tensors))}
 
-        placeholders = set[int]()
+        # An optimizer has a 0 for each parameter.
+        zeros = value["state"].values() if isinstance(entry, SparseOptimizer) else ()
+        placeholders = {id(each[KEY]) for each in zeros if torch.is_tensor(each.get(KEY))}
+        paths = cache(lambda: {id(x): path for path, x in reversed([*leaves_of(value, name)])})
         # A trial load takes long for many tensors, and the usual model and optimizer need none.
         needs_trial = name not in self._state.modules and name not in self._state.optimizers
 
@@ -179,11 +193,11 @@ class Snapshot:
             needs_trial = needs_trial or not serialization.is_usual(each)
             if id(each) in placeholders:
                 return "integer", int(each)
-            if is_stateful(each) and not is_stateful(entry) and id(each) in paths:
-                return "entry", paths[id(each)]
+            if is_stateful(each) and not is_stateful(entry) and id(each) in paths():
+                return "entry", paths()[id(each)]
             if not (isinstance(each, torch.Tensor) and is_distributed(each)):
                 return self._tensor(lent, each)
-            shard, path = shard_of(each), paths.get(id(each), f"{name}#{len(self._shards)}")
+            shard, path = shard_of(each), paths().get(id(each), f"{name}#{len(self._shards)}")
             self._shards.append((path, shard.box, shard.values))
             return "shard", len(self._shards) - 1
 
@@ -191,13 +205,6 @@ class Snapshot:
             return spans[i].new_empty(0, dtype=dtype).set_(spans[i].untyped_storage(), *view[:3])
 
         try:
-            if isinstance(entry, SparseOptimizer):  # It has a 0 for each parameter.
-                paths, placeholders = (
-                    {},
-                    {id(x[KEY]) for x in value["state"].values() if torch.is_tensor(x.get(KEY))},
-                )
-            else:
-                paths = {id(leaf): path for path, leaf in reversed([*leaves_of(value, name)])}
             data = serialization.dumps(value, refer)
             spans = [tensor for _, tensor, *_ in self._spans.values()]
             if needs_trial:
@@ -229,18 +236,15 @@ class Snapshot:
         view = t.dtype, t.storage_offset(), (*t.shape,), t.stride(), t.requires_grad
         return "tensor", i, *view, lent is None or storage in lent
 
-    def _hash(self, tensor: torch.Tensor) -> int:
-        """Hashes the elements in the order of their memory, once for each range of bytes."""
-        dense = local(tensor).detach()
-        is_packed = (
-            dense.is_contiguous()
-            or dense.stride() == torch.empty_like(dense, device="meta").stride()
-        )
-        flat = elements(dense if is_packed else dense.clone()).view(torch.uint8)
-        if (key := (flat.data_ptr(), flat.nbytes)) not in self._hashes:
-            # The tensor keeps its address from reuse.
-            self._hashes[key] = flat, hashes_of([flat], flat.device)[0]
-        return self._hashes[key][1]
+    def _hashed(self, tensors: Iterable[torch.Tensor]) -> list[int]:
+        """Hashes each tensor's elements in the order of their memory, once for each range."""
+        dense = [_without_gaps(local(each)) for each in tensors]
+        self._kept += dense
+        ranges = [(each.data_ptr(), each.nbytes) for each in dense]
+        new = {key: each for key, each in zip(ranges, dense) if key not in self._hashes}
+        flat = [elements(each.detach()).view(torch.uint8) for each in new.values()]
+        self._hashes.update(zip(new, hashes_of(flat, self._state.device)))
+        return [self._hashes[key] for key in ranges]
 
     def _description(self, values: Mapping[str, Any]) -> dict[str, Any]:
         state, keys = self._state, defaultdict(list)
@@ -264,8 +268,8 @@ class Snapshot:
         listed = {p for module in state.modules.values() for p in module.parameters()}
         if others := [p for at, p in trained.items() if not (keys[at] or p.tensor in listed)]:
             shapes = {local(p.tensor).shape for p in others}
-            saved = {self._hash(t) for t in self._seen if t.shape in shapes}
-            for p in (p for p in others if self._hash(p.tensor) not in saved):
+            saved = {*self._hashed(t for t in self._seen if t.shape in shapes)}
+            for p in (p for p in others if self._hashed([p.tensor])[0] not in saved):
                 raise CheckpointError(f"state lacks the trained '{p.name}'; add the model to it")
         return {
             "state": {name: i for i, name in enumerate(values)},

@@ -47,9 +47,8 @@ def leaves_of(tree: object, name: str) -> Iterator[tuple[str, Any]]:
 
 def parts_in(value: object) -> Parts:
     """Returns scape's entries in the state of an optimizer, or of a wrapper around one."""
-    for _, leaf in leaves_of(value, ""):
-        if _is_parts(leaf):
-            return leaf  # type: ignore[no-any-return]
+    for leaf in filter(_is_parts, pytree.tree_iter(value, _is_parts)):
+        return leaf  # type: ignore[no-any-return]
     raise ValueError(f"the state of an optimizer lacks its entry '{KEY}'")
 
 
@@ -132,7 +131,11 @@ class State:
         if (optimizer := self.optimizers.get(name)) is None:
             return entry.state_dict() if is_stateful(entry) else entry
         optimizer.release_consolidated_state()
-        value = entry.state_dict()
+        optimizer._checkpointer.adds_checksums = False  # The files get hashes after the pause.
+        try:
+            value = entry.state_dict()
+        finally:
+            optimizer._checkpointer.adds_checksums = True
         optimizer._replica.expect_working()
         return value
 

@@ -20,11 +20,12 @@ _STRIDE = 0x9E3779B97F4A7C15 - (1 << 64)
 _ROUNDS = (30, 0xBF58476D1CE4E5B9 - (1 << 64)), (27, 0x94D049BB133111EB - (1 << 64)), (31, 1)
 
 
-def _hash_on_host(tensor: torch.Tensor) -> torch.Tensor:
-    flat = tensor.detach().resolve_conj().resolve_neg().contiguous()
-    # numpy() would make the tensor unresizable for good.
-    data = np.from_dlpack(flat.as_strided([flat.numel()], [1]).view(torch.uint8))
-    return torch.tensor(sum(_core.hash_blocks(data, len(data) + 1)) - (1 << 63), device="cpu")
+def _hash_on_host(tensor: torch.Tensor) -> int:
+    if tensor.dtype != torch.uint8 or tensor.stride() != (1,):
+        dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
+        tensor = dense.as_strided([dense.numel()], [1]).view(torch.uint8)
+    data = np.from_dlpack(tensor)  # numpy() would make the tensor unresizable for good.
+    return int(sum(_core.hash_blocks(data, len(data) + 1))) - (1 << 63)
 
 
 def _hash_on_device(tensor: torch.Tensor) -> torch.Tensor:
@@ -46,5 +47,6 @@ def hashes_of(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int
     """Returns a 64-bit hash of each dense tensor's contents, which does not depend on its
     strides, but on the kind of its device.
     """
-    every = (_hash_on_host(t) if t.is_cpu else _hash_on_device(t) for t in tensors)
-    return list(torch.stack([each.to(device) for each in every]).tolist())
+    sums = [_hash_on_device(t).to(device) for t in tensors if not t.is_cpu]
+    of_devices = iter(torch.stack(sums).tolist() if sums else ())
+    return [_hash_on_host(t) if t.is_cpu else next(of_devices) for t in tensors]

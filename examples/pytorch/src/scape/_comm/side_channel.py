@@ -32,6 +32,7 @@ from .transport import HOST, carrier
 T = TypeVar("T")
 
 END_SECONDS = 2
+_FIRST_BYTES = 4096  # So much of a message travels with its length, and needs no second trip.
 # Each thread that gathers has a tag of its own, and so has each direction of a stream.
 FOREGROUND, BACKGROUND, CHUNKS, RECEIPTS = range(4)
 
@@ -119,20 +120,21 @@ class SideChannel:
     def gather(self, own: T, tag: int = FOREGROUND) -> list[T]:
         """Collective. Returns every rank's `own`, which must be data that plain.py can encode."""
         message = plain.encode(own)
+        first = len(message).to_bytes(8, "little") + message[:_FIRST_BYTES]
 
         def exchange() -> list[bytearray]:
-            length = bytearray(len(message).to_bytes(8, "little"))
-            lengths = [
-                int.from_bytes(n, "little") for n in self._to_all(length, [8] * self.size, tag)
-            ]
-            return self._to_all(message, plain.checked_lengths(lengths), tag)
+            heads = self._to_all(bytearray(first), [8 + _FIRST_BYTES] * self.size, tag)
+            lengths = plain.checked_lengths([int.from_bytes(x[:8], "little") for x in heads])
+            rests = [max(n - _FIRST_BYTES, 0) for n in lengths]
+            tails = self._to_all(message[_FIRST_BYTES:], rests, tag)
+            return [head[8 : 8 + n] + tail for n, head, tail in zip(lengths, heads, tails)]
 
         return [*map(plain.decode, self.run(exchange))]
 
     def _to_all(self, message: bytearray, lengths: list[int], tag: int) -> list[bytearray]:
         rows = [message if r == self.rank else bytearray(n) for r, n in enumerate(lengths)]
         peers = [peer for peer in range(self.size) if peer != self.rank]
-        works = [self.receive(rows[peer], peer, tag) for peer in peers]
-        for work in works + [self.send(message, peer, tag) for peer in peers]:
+        works = [self.receive(rows[peer], peer, tag) for peer in peers if rows[peer]]
+        for work in works + [self.send(message, peer, tag) for peer in peers if message]:
             work.wait()
         return rows

@@ -22,6 +22,7 @@ from .._state.adamw import AdamWState, is_adamw_state
 from .._state.failed import FailedState
 from .._state.format import (
     KEY,
+    add_checksums,
     expect_describable,
     find_parts,
     gather_parts,
@@ -30,6 +31,7 @@ from .._state.format import (
     own_parts,
     parameters_in,
     plain_options,
+    record_keys,
 )
 from .._state.load import SavedState
 from .._state.local import OverwriteWarning
@@ -48,12 +50,14 @@ class Checkpointer:
     Attributes:
         when_valid: a load calls it on all ranks once the state is validated, before any change. If
             it raises, the optimizer stays as it was.
+        adds_checksums: a caller that hashes the records itself switches it off.
     """
 
     def __init__(self, training: Training, on_load: Callable[[int | None], None]) -> None:
         self._training, self._on_load = training, on_load
         self._overwrite_warning: OverwriteWarning | None = None
         self.when_valid: Callable[[], None] | None = None
+        self.adds_checksums = True
 
     @property
     def _replica(self) -> Replica:
@@ -299,4 +303,7 @@ class Checkpointer:
         settings = saved_settings.record_of(training.options)
         # The id is random, and so is stored only where newcomers' states are compared by it.
         origin = {"training": training.lineage.training} if self._replica.regrouped else {}
-        return own_parts(self._replica, groups, means, untrained, {"settings": settings, **origin})
+        parts = own_parts(self._replica, groups, means, untrained, {"settings": settings, **origin})
+        if self.adds_checksums:
+            add_checksums(parts, record_keys(parts))
+        return parts

@@ -11,7 +11,7 @@ from .._engine.turns import Turns
 from .._model.inventory import ModelInventory
 from .._model.parameters import Parameter
 from .._step.replica import Replica
-from .format import Parts
+from .format import Parts, record_keys
 from .load import SavedState
 from .local import OverwriteWarning
 from .record import Record
@@ -25,8 +25,7 @@ class FailedState(SavedState):
 
     def __init__(self, parts: Parts, inventory: ModelInventory, replica: Replica) -> None:
         # Compare the records of all model partitions, since all must resume at the same step.
-        records = (key for key in parts if f"{key}-checksums" in parts)
-        headers = {key: Record(parts[key], key=key).header for key in records}
+        headers = {key: Record(parts[key], key=key).header for key in record_keys(parts)}
         self._calls = {key: header["steps"] + header["skipped"] for key, header in headers.items()}
         furthest, steps = max((self._calls[key], headers[key]["steps"]) for key in headers)
         for key, calls in self._calls.items():

@@ -7,7 +7,8 @@ first parameter's entry holds everything and the others a 0:
     {"scape": {"ranks": number of replicas,
                "<global rank>": the first parameter set's record, in the C++ checkpoint format,
                "<global rank>-1": the second set's, and so on,
-               "<a record's key>-checksums": the checksums of the record's blocks; see record.py,
+               "<a record's key>-checksums": the checksums of the record's blocks; see record.py.
+                                             The files of scape.Checkpoints have hashes instead,
                "<global rank>-notes": compressed JSON; see own_parts(),
                "<global rank>-local": its rank-local tensors, if any; see local.py,
                "<global rank>-deferred": frozen matrices' updates, if any; see saved_turns.py,
@@ -22,6 +23,7 @@ being loaded, any byte tensor may be replaced by a Stored, which reads lazily fr
 from __future__ import annotations
 
 import json
+import re
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -54,6 +56,10 @@ def rank_of(key: str) -> str:
 
 def record_key(rank: object, parameter_set: int) -> str:
     return f"{rank}-{parameter_set}" if parameter_set else str(rank)
+
+
+def record_keys(parts: Parts) -> list[str]:
+    return [key for key in parts if re.fullmatch(r"\d+(-\d+)?", key)]
 
 
 def plain_options(group: dict[str, Any]) -> dict[str, Any]:
@@ -95,7 +101,7 @@ def own_parts(
     untrained: Sequence[str],
     of_run: Mapping[str, Any],
 ) -> Parts:
-    """Returns this rank's state entries, in the format that the module's docstring describes.
+    """Returns this rank's state entries, as the module's docstring describes, but no checksums.
 
     The notes (JSON) list a set's tensors in the order of its record. For "starts", see Layout.
 
@@ -132,7 +138,7 @@ def own_parts(
     rank = own_key.rank
     parts: Parts = {"ranks": torch.tensor(replica.replicas.size, device="cpu")}
     for b, record in enumerate(_own_records(replica, means)):
-        _put_record(parts, record_key(rank, b), record)
+        parts[record_key(rank, b)] = record
     packed = bytearray(zlib.compress(json.dumps(notes).encode()))
     parts[f"{rank}-notes"] = torch.frombuffer(packed, dtype=torch.uint8).clone()
     for key in [own_key.key, *([f"{rank}{FAILED}"] if replica.interrupted else [])]:
@@ -152,14 +158,17 @@ def pad_records(parts: Parts) -> None:
     # After a failure no step is pending, and the trainer's next collective will raise anyway.
     if has_failed(parts):
         return
-    for key in [key for key in parts if f"{key}-checksums" in parts]:
+    for key in record_keys(parts):
         if room := Record(parts[key]).core.room_for_flight():
-            _put_record(parts, key, torch.cat([parts[key], parts[key].new_zeros(room)]))
+            parts[key] = torch.cat([parts[key], parts[key].new_zeros(room)])
+            add_checksums(parts, [key])
 
 
-def _put_record(parts: Parts, key: str, record: torch.Tensor) -> None:
-    checksums = checksums_of(record.numpy()).view(np.uint8)
-    parts[key], parts[f"{key}-checksums"] = record, torch.from_numpy(checksums)
+def add_checksums(parts: Parts, keys: Iterable[str]) -> None:
+    for key in keys:
+        parts[f"{key}-checksums"] = torch.from_numpy(
+            checksums_of(parts[key].numpy()).view(np.uint8)
+        )
 
 
 def _own_records(replica: Replica, means: list[np.ndarray] | None) -> list[torch.Tensor]:

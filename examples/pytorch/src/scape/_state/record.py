@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import zlib
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -17,11 +17,18 @@ from .stored import Entry, Stored, in_memory
 BLOCK_BYTES = 1 << 16  # bytes per checksum; part of the checkpoint format
 # The header fields that must be equal in the records of all ranks of a run.
 COMMON = ("rule", "lag", "steps", "skipped", "beta1")
+E = TypeVar("E", bound=Entry)
 
 
 def checksums_of(data: Any) -> np.ndarray:
     """One checksum per block of the bytes, so that a range can be verified without the rest."""
     return np.array(_core.hash_blocks(data, BLOCK_BYTES), np.uint64)
+
+
+def verified(entry: E) -> E:
+    """Marks an entry whose file has been verified, so that no Record does that again."""
+    vars(entry)["_scape_is_verified"] = True
+    return entry
 
 
 def _read(data: Any, checksums: np.ndarray | None, key: str, begin: int, end: int) -> Any:
@@ -56,7 +63,6 @@ class Record:
             sums = in_memory(checksums).numpy().view(np.uint64)
         # A bound method would create a reference cycle through C++, which Python cannot collect.
         self._read = partial(_read, data, sums, key)
-        # Checkpoints marks the entries whose files it has verified.
         is_verified = sums is not None or hasattr(entry, "_scape_is_verified")
         self.core = _core.Record(self._read, len(data), BLOCK_BYTES, is_verified, key)
         self.header = header = self.core.header()

@@ -3,8 +3,9 @@
 
 //! @file
 //! Assembles one rank's optimizer state from the states of an earlier job, which may have had other
-//! ranks and shards. "Old" refers to that job, and "new" to the one that loads. A "run" is a
-//! contiguous range of elements that the reshard_plan moves from an old rank to a new one.
+//! ranks and shards. "Old" refers to that job, and "new" to the one that loads. In this file, a
+//! "run" is not a training run, but a reshard_run: a contiguous range of elements that moves from
+//! an old rank to a new one.
 //!
 //! A source (stream_source.hpp, communicator_source.hpp, or a binding's) drives the loader:
 //!

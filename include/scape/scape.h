@@ -372,7 +372,8 @@ scape_status scape_add_gradient(scape_optimizer* optimizer, size_t tensor, int l
 //!
 //! The learning rate and the weights must be equal on all ranks. If they differ in the first step,
 //! it returns SCAPE_BAD_ARGUMENT, and the ranks must create new optimizers. If they come to differ
-//! later, the ranks warn within 32 steps, and go on. Every rank then uses rank 0's learning rate.
+//! later, the ranks warn within 32 steps. With other rates, all go on with rank 0's. With other
+//! weights, the next step's first call returns SCAPE_BAD_ARGUMENT, until scape_load().
 scape_status scape_finish_step(scape_optimizer* optimizer, float learning_rate);
 
 //! Applies the delayed update, if there is one. Call it after the last step.

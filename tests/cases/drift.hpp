@@ -76,9 +76,17 @@ struct run : delays::trainer<B, Ranks> {
     train(steps);
     this->opt.synchronize();
   }
+  //! Whether a step is refused for `why`, after at most `steps` others.
+  [[nodiscard]] bool is_stopped_within(int steps, char const* why) {
+    return rejects(
+        [&] {
+          for (int t = 0; t <= steps; ++t) train_and_wait(1);
+        },
+        {why, "Load an earlier checkpoint"});
+  }
 };
 
-TEST_CASE_TEMPLATE("an edit of one rank's weight is reported once, within 32 steps", B,
+TEST_CASE_TEMPLATE("an edit of one rank's weight stops all ranks within 32 steps", B,
                    COMMUNICATORS) {
   if (!B::has_ranks(2)) return;
   sweep points;
@@ -89,7 +97,7 @@ TEST_CASE_TEMPLATE("an edit of one rank's weight is reported once, within 32 ste
       run<B, typename B::communicator> r(comm, o);
       r.train(1);  // The next hash is as far away as it can be.
       if (comm.rank() == 1) r.weights[model_size - 1] += 1e-3F;
-      r.train_and_wait(32);
+      CHECK(r.is_stopped_within(32, of_weights));
     });
     CHECK(steady_warnings() == 2);
     CHECK(log.count("[rank 0 of 2]: the weights of this rank and of rank 1") == 1);
@@ -97,7 +105,7 @@ TEST_CASE_TEMPLATE("an edit of one rank's weight is reported once, within 32 ste
   }
 }
 
-TEST_CASE_TEMPLATE("another rate or decay in a single step is reported", B, COMMUNICATORS) {
+TEST_CASE_TEMPLATE("another rate or decay in a single step stops all ranks", B, COMMUNICATORS) {
   if (!B::has_ranks(2)) return;
   for (bool of_decay = false; auto const& o : variants()) {
     warning_log const log;
@@ -108,9 +116,9 @@ TEST_CASE_TEMPLATE("another rate or decay in a single step is reported", B, COMM
       auto const usual = r.groups;
       auto& value = of_decay ? r.groups[0].weight_decay : r.groups[1].lr;
       if (comm.rank() == 0) value = std::nextafter(value, 1.0F);
-      r.train(1);
-      r.groups = usual;
       r.train_and_wait(1);
+      r.groups = usual;
+      CHECK(r.is_stopped_within(1, of_rates));
     });
     CHECK(steady_warnings() == 2);
     CHECK(log.count(of_rates) == 2);
@@ -121,22 +129,22 @@ TEST_CASE_TEMPLATE("a hierarchy compares its nodes, and the ranks within each", 
   if (!B::has_ranks(4)) return;
   sweep points;
   for (auto const& o : {variants()[0], variants()[1]}) {
-    if (points.skips()) continue;
-    warning_log const log;
-    on_nodes<B>(2, 2, [&](auto& ranks) {
-      run<B, hierarchy<level_of<B>>> r(ranks, o);
-      r.train(detail::weight_hash_interval - 3);
-      // The ranks that sync with each other between the nodes keep equal rates.
-      if (ranks.local_rank() == 1) r.groups[1].lr /= 2;
-      if (ranks.rank() == 3) r.weights[model_size - 1] += 1;
-      r.train_and_wait(6);
-    });
-    CHECK(steady_warnings() == 8);
-    CHECK(log.count(of_rates) == 4);
-    CHECK(log.count(
-              "[rank 2 of 4]: the learning rates or weight decays of this rank and of rank 3") ==
-          1);
-    CHECK(log.count("[rank 1 of 4]: the weights of this rank and of rank 3") == 1);
+    for (bool const edits : {false, true}) {
+      if (points.skips()) continue;
+      warning_log const log;
+      on_nodes<B>(2, 2, [&](auto& ranks) {
+        run<B, hierarchy<level_of<B>>> r(ranks, o);
+        r.train(detail::weight_hash_interval - 3);
+        // The ranks that sync with each other between the nodes keep equal rates.
+        if (!edits && ranks.local_rank() == 1) r.groups[1].lr /= 2;
+        if (edits && ranks.rank() == 3) r.weights[model_size - 1] += 1;
+        CHECK(r.is_stopped_within(6, edits ? of_weights : of_rates));
+      });
+      CHECK(steady_warnings() == 4);
+      CHECK(log.count(edits ? "[rank 1 of 4]: the weights of this rank and of rank 3"
+                            : "[rank 2 of 4]: the learning rates or weight decays of this rank and "
+                              "of rank 3") == 1);
+    }
   }
 }
 

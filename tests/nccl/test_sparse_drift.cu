@@ -48,6 +48,7 @@ TEST_CASE("ranks that replay a graph are compared too") {
         r.opt.replayed();
       }
       r.opt.synchronize();
+      if (edits) CHECK(rejects([&] { return r.opt.slot(); }, {of_weights}));
     });
     CHECK(steady_warnings() == (edits ? 2 : 0));
     CHECK(log.count(of_weights) == steady_warnings());

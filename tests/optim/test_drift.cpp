@@ -41,7 +41,7 @@ TEST_CASE("ranks that may differ in other ways get no warning") {
   }
 }
 
-TEST_CASE("a step is still skipped for a NaN, and a load lets the ranks warn again") {
+TEST_CASE("a step is still skipped for a NaN, and a load lets the ranks go on") {
   temporary_folder const folder;
   warning_log const log;
   thread_backend::ranks(2, [&](auto& comm) {
@@ -55,6 +55,7 @@ TEST_CASE("a step is still skipped for a NaN, and a load lets the ranks warn aga
       r.opt.set_arguments({.lr = static_cast<float>(comm.rank())});
       r.enqueue();
       CHECK(r.opt.report().skipped);
+      CHECK(r.is_stopped_within(0, of_rates));
     }
   });
   CHECK(log.count(of_rates) == 4);

@@ -329,7 +329,7 @@ class hierarchical_optimizer {
     auto const g = state().tables.gradient(op, ctx, gradient);
     state().expect_lengths(op, w.size(), g.size());
     detail::expect_scratch(op, ctx.scratch.size(), scratch_bytes_);
-    state().expect_ready(op, ctx);
+    state().expect_step(op, ctx);
     runtime::expect_usable(op, ctx, ranks_->within_node());
     if constexpr (real_range<Weights>) runtime::expect_reachable(op, ctx, {{"weights", w}});
     if constexpr (real_range<Gradient>) runtime::expect_reachable(op, ctx, {{"gradient", g}});

@@ -93,7 +93,8 @@ class sparse_optimizer {
 
   //! One step. Every rank passes its own gradient and its copy of the weights, n elements each.
   //! The copies must be equal: at the start, after load(), and if you change them between steps.
-  //! If they or the arguments come to differ later, the ranks warn on stderr within 32 steps.
+  //! If they or the arguments come to differ later, the ranks warn within 32 steps, and refuse
+  //! further steps until a load().
   //! Throws argument_error before anything is changed. After a peer_error the communicator is of no
   //! more use: save(), or regroup() on a new one.
   //!
@@ -115,7 +116,7 @@ class sparse_optimizer {
     auto const w = state_.step_weights(op, ctx, weights);
     auto const g = state_.tables.gradient(op, ctx, gradient);
     state_.expect_lengths(op, w.size(), g.size());
-    state_.expect_ready(op, ctx);
+    state_.expect_step(op, ctx);
     set_arguments(ctx, arguments);
     return on(op, ctx).run(w, g);
   }
@@ -331,6 +332,7 @@ class sparse_optimizer {
   [[nodiscard]] std::int64_t slot() const {
     detail::expect(state_.fits_graph(), state_.who("sparse_optimizer::slot"),
                    "no graph fits: take steps until settled() is true, then synchronize()");
+    state_.notices.expect_no_difference(state_.who("sparse_optimizer::slot"));
     return state_.slots.next();
   }
   void replayed() noexcept {

@@ -326,6 +326,11 @@ struct optimizer_state : optimizer_shape {
                : "a captured step needs steps before it until settled() is true, and then "
                  "synchronize()");
   }
+  //! The same, and the ranks must not have come to differ.
+  void expect_step(caller op, context_type const& ctx) const {
+    expect_ready(op, ctx);
+    notices.expect_no_difference(op);
+  }
   //! Throws argument_error if options.delay is set. It guards the calls that let the trainer act
   //! between a step's all-to-all and its update, since a delayed step runs both in the background.
   void expect_no_delay(caller op) const {
@@ -362,6 +367,7 @@ struct optimizer_state : optimizer_shape {
                      .divisor = arguments.divisor(),
                      .bias_correction = o.bias_correction,
                      .notice = notices.address(op)};
+    notices.forget_differences();
     if (binding.audits) fresh.drift = new_drift_check(op);
     runtime::copy(op, arrays.state, &fresh, sizeof(fresh));
     if (delay) {

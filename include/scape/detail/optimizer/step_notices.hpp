@@ -6,11 +6,13 @@
 //! on CUDA it sees only the steps that the device has finished.
 
 #include <cstdint>
+#include <initializer_list>
 #include <string>
 
 #include <scape/detail/base/fault.hpp>
 #include <scape/detail/base/warning.hpp>
 #include <scape/detail/host/runtime.hpp>
+#include <scape/error.hpp>
 
 namespace scape::detail {
 
@@ -31,14 +33,27 @@ class step_notices {
     }
   }
   //! Warns if the ranks have come to differ by `step`. `who` has the rank in the whole job.
-  void warn_of_differences(caller who, std::int64_t step, bool follows_first_rate) {
-    warn_if(notice_kind::other_rates, who, step, "learning rates or weight decays",
-            follows_first_rate
-                ? "All ranks use the learning rate of rank 0"
-                : "Each shard follows its owner's, and with damping the weights drift apart");
-    warn_if(notice_kind::other_weights, who, step, "weights",
-            "The ranks train different models, and cannot save a checkpoint");
+  SCAPE_NOINLINE void warn_of_differences(caller who, std::int64_t step, bool follows_first_rate) {
+    for (auto const kind : {notice_kind::other_rates, notice_kind::other_weights}) {
+      auto const peer = notices_.take(kind) - 1;
+      if (peer < 0) continue;
+      bool const of_rates = kind == notice_kind::other_rates;
+      auto const text =
+          concat({"the ", of_rates ? "learning rates or weight decays" : "weights",
+                  " of this rank and of rank ", peer, " have come to differ by step ", step});
+      if (of_rates && follows_first_rate) {
+        warn(who, text + ". All ranks use the learning rate of rank 0");
+      } else {
+        difference_ = text + ". Load an earlier checkpoint, and change them alike on all ranks";
+        warn(who, difference_);
+      }
+    }
   }
+  //! Throws argument_error once the ranks are known to train different models.
+  void expect_no_difference(caller op) const {
+    expect(difference_.empty(), op, [&] { return difference_; });
+  }
+  void forget_differences() noexcept { difference_.clear(); }
   //! Throws peer_error if a rank's shares have made it choose other substitutes. That `matters`
   //! only in a step that refreshes damping bases.
   void expect_same_shares(caller who, bool matters) {
@@ -51,16 +66,8 @@ class step_notices {
   }
 
  private:
-  SCAPE_NOINLINE void warn_if(notice_kind kind, caller who, std::int64_t step, char const* what,
-                              char const* effect) {
-    auto const peer = notices_.take(kind) - 1;
-    if (peer < 0) return;
-    warn(who,
-         concat({"the ", what, " of this rank and of rank ", peer, " have come to differ by step ",
-                 step, ". ", effect, ". Change them alike on all ranks"}));
-  }
-
   typename runtime<Context>::notices notices_;
+  std::string difference_;
 };
 
 }  // namespace scape::detail

@@ -161,7 +161,7 @@ class by_tensor {
     });
   }
   void expect_open() const {
-    if (!s_.order.is_at(step_phase::accumulate)) return s_.expect_ready(op_, ctx_);
+    if (!s_.order.is_at(step_phase::accumulate)) return s_.expect_step(op_, ctx_);
     expect_scratch(op_, ctx_.scratch.size(), s_.needed_scratch);
   }
   //! Begins the step unless it has begun, and calls f.

@@ -36,7 +36,7 @@ struct whole_step : tensor_step<C, Rule, Topology> {
   SCAPE_NOINLINE void begin(Weights const& weights, Gradient const& gradient) const {
     s.expect_no_buckets(op);
     s.expect_lengths(op, weights.size(), gradient.size());
-    s.expect_ready(op, ctx);
+    s.expect_step(op, ctx);
     end_earlier_division(op, ctx, s);
     end_micro_batches(op, ctx, s);
     expect_ranks_alike<typename Gradient::value_type>(op, ctx, s, topology, weights);
@@ -101,7 +101,7 @@ struct whole_step : tensor_step<C, Rule, Topology> {
   SCAPE_NOINLINE step_report const& run_with_buckets(Weights const& weights,
                                                      Gradient const& gradient) const {
     s.expect_lengths(op, weights.size(), gradient.size());
-    s.expect_ready(op, ctx);
+    s.expect_step(op, ctx);
     tensors().add_all(runs_of(gradient));
     return finish(weights);
   }

@@ -31,8 +31,8 @@ class Summary(NamedTuple):
 
     facts: dict[str, Any]
     sections: list[str] | None  # the record's section names, or None if they need not match
-    checksum: int  # covers the layout and masks, which engines that sync together share
-    # To keep messages short, only one record per position within a node includes its layout.
+    checksum: int  # This CRC-32 of the layout and the masks must be equal on all nodes.
+    # All nodes have the same layouts, so only the first node's summaries have them.
     layout: Layout | None
 
     @classmethod

@@ -22,7 +22,7 @@ find_package(nanobind 3.1 CONFIG REQUIRED)
 Python_add_library(_cpu_check MODULE USE_SABI 3.12 cpp/cpu_check.cpp)
 
 option(CMAKE_UNITY_BUILD "Compile the templates that the sources share only once" ON)
-nanobind_add_module(_core STABLE_ABI NB_STATIC cpp/module.cpp cpp/reshard.cpp)
+nanobind_add_module(_core STABLE_ABI NB_STATIC cpp/module.cpp cpp/link.cpp cpp/reshard.cpp)
 target_include_directories(_core PRIVATE include)
 target_compile_definitions(_core PRIVATE SCAPE_CUDA=$<BOOL:${SCAPE_CUDA}>)
 if(CMAKE_BUILD_TYPE STREQUAL "Debug")

@@ -345,36 +345,5 @@ TEST_CASE("a size beyond the limit and a missing secret are refused before any p
                 {"is not on loopback, so the job needs a secret", "SCAPE_SECRET"}));
 }
 
-TEST_CASE("only a long link to a public address needs a trusted network") {
-  for (auto const* const host :
-       {"127.0.0.1", "127.0.1.1", "::1", "10.0.0.0", "10.255.255.255", "172.16.0.0",
-        "172.31.255.255", "192.168.0.0", "192.168.255.255", "100.64.0.0", "100.127.255.255",
-        "169.254.0.1", "fe80::1%eth0", "febf::1", "fc00::1", "fdff::1"}) {
-    CAPTURE(std::string(host));
-    CHECK(!detail::is_exposed(host, 1s, false));
-  }
-  for (auto const* const host :
-       {"9.255.255.255", "11.0.0.0", "126.255.255.255", "128.0.0.0", "172.15.255.255", "172.32.0.0",
-        "192.167.255.255", "192.169.0.0", "100.63.255.255", "100.128.0.0", "169.253.255.255",
-        "169.255.0.0", "2001:db8::1", "fbff::1", "fe00::1", "fec0::1", "no address"}) {
-    CAPTURE(std::string(host));
-    CHECK(detail::is_exposed(host, 5ms, false));
-    CHECK(!detail::is_exposed(host, 4999us, false));
-    CHECK(!detail::is_exposed(host, 1s, true));
-  }
-  sockaddr_storage mapped = {};
-  auto& six = reinterpret_cast<sockaddr_in6&>(mapped);
-  six.sin6_family = AF_INET6;
-  inet_pton(AF_INET6, "::ffff:10.0.0.1", &six.sin6_addr);
-  CHECK(detail::endpoint::of(mapped).host == "10.0.0.1");
-}
-
-TEST_CASE("only a machine's name can make rank 0 listen on more than loopback") {
-  for (auto const* const name : {"localhost", "localhost.localdomain", "ip6-localhost",
-                                 "ip6-loopback", "127.0.1.1", "127.1", "::1"})
-    CHECK(!detail::is_machine_name(name));
-  CHECK(detail::is_machine_name("node0"));
-}
-
 }  // namespace
 }  // namespace scape::testing::admission

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from reference import equal_on_all_ranks, mlp, ours, train
 from scape._comm import collectives, standalone
-from scape._comm.host import descriptors, door, guarded_store, trust
+from scape._comm.host import descriptors, door, guarded_store, tcp, trust
 from scape._comm.host.addresses import LOOPBACK, listen_on
 from scape._comm.host.mailbox import mailbox_of
 from scape._comm.host.trust import Secret
@@ -28,21 +28,10 @@ OURS, PATIENCE = Secret("ours", "job"), 60
 RECIPE = {"recipe": "recommended", "ramp_steps": 2}
 on_host = pytest.mark.gloo_only("about gloo's sockets")
 
-NOT_PUBLIC = (
-    *("127.0.1.1", "::1", "10.0.0.1", "172.16.0.1", "172.31.255.255", "192.168.0.1", "fd00::1"),
-    *("100.64.0.1", "100.127.255.255", "169.254.0.1", "fe80::1%eth0", "::ffff:10.0.0.1"),
-)
-PUBLIC = "192.0.2.1", "172.32.0.1", "100.128.0.1", "2001:db8::1", "::ffff:203.0.113.1"
 
-
-@pytest.mark.parametrize("address", NOT_PUBLIC + PUBLIC)
-def test_only_a_long_link_to_a_public_address_is_refused(address):
-    for ends in (address, "10.0.0.2"), ("10.0.0.2", address):
-        refusal = trust.link_refusal(ends, 0.005, is_trusted=False)
-        assert (refusal is not None) == (address in PUBLIC)
-        assert refusal is None or (address in refusal and "SCAPE_TRUSTED_NETWORK=1" in refusal)
-        assert trust.link_refusal(ends, 0.0049, is_trusted=False) is None
-        assert trust.link_refusal(ends, 1, is_trusted=True) is None
+def pretend_public(peer, _own, round_trip, link_refusal=trust.link_refusal):
+    """Stands in for trust.link_refusal, and gives this end a public address."""
+    return link_refusal(peer, "192.0.2.1", round_trip)
 
 
 def test_only_loopback_goes_without_a_secret():
@@ -95,8 +84,8 @@ def test_a_guest_checks_the_hosts_proof():
 
 
 def test_a_door_refuses_an_open_link(target, monkeypatch):
-    monkeypatch.setattr(trust, "is_public", bool)
-    monkeypatch.setattr(trust, "LONG_SECONDS", 0)
+    monkeypatch.setattr(trust, "link_refusal", pretend_public)
+    monkeypatch.setattr(tcp, "state_of", lambda _: tcp.SocketState("", False, round_trip=0.005))
     with pytest.raises(PermissionError, match="unencrypted"):
         door.knock(target, OURS, PATIENCE)
     monkeypatch.setenv(trust.TRUSTED, "1")
@@ -142,9 +131,8 @@ def test_an_optimizer_refuses_a_rank_of_another_job(ranks, variable):
 
 
 def across_an_open_link():
-    """Loopback stands in for a public address."""
     long_link.pretend_far()
-    trust.is_public = bool
+    trust.link_refusal = pretend_public
     if trust.is_network_trusted():
         return train(model := mlp(), ours(model, {}), 1)
     return refused("cross the internet unencrypted")

@@ -194,8 +194,8 @@ def test_every_pair_is_timed_once_and_no_host_twice_at_a_time(count):
 
 def test_only_settings_that_limit_a_link_are_named():
     def limits(congestion, round_trip, in_flight):
-        host = tcp.HostSettings("cubic", [], 4 << 20, 6 << 20, True)
-        return tcp_report.limits(host, [tcp.SocketState(congestion, 2, round_trip)], in_flight)
+        state = tcp.SocketState(congestion, True, round_trip)
+        return tcp_report.limits([4 << 20, 6 << 20], [state], in_flight)
 
     assert limits("cubic", 1e-4, 1e5) == limits("bbr", 0.05, 1e5) == []
     bbr, buffers = limits("cubic", 0.05, 3e6)

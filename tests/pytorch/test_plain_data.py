@@ -49,8 +49,8 @@ def test_a_message_without_tensors_is_only_text():
     "node",
     [
         ["record", "builtins", "print", []],
-        ["record", "scape._comm.host.tcp", "Path", ["a"]],
-        ["record", "scape._comm.host.tcp", "host_settings", []],
+        ["record", "scape._comm.host.addresses", "Path", ["a"]],
+        ["record", "scape._comm.host.addresses", "interfaces", []],
         ["record", "scape._comm.lifeline", "Lifeline", []],
         ["record", "scape._comm.journal", "Started", [1]],
         ["record", "this", "s", []],

@@ -12,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from reference import mlp, ours, train
+from scape import _core
 from scape._comm import collectives, standalone
 from scape._comm.communicator import Communicator, PeerError
 from scape._comm.host import priming, rendezvous, sockets, tcp
@@ -118,76 +119,46 @@ def test_the_store_stays_alive(ranks, is_standalone):
     ranks(2, stores, is_standalone)
 
 
-def congestion(switch, is_long, is_allowed):
-    """Returns the requests for BBR and the warnings, on a host whose default is CUBIC."""
-    os.environ[tcp.SWITCH], requests = switch, []
-    state_of, set_option = tcp.state_of, socket.socket.setsockopt
-    tcp.state_of = lambda s: state_of(s)._replace(congestion="cubic", round_trip=0.05 * is_long)
-
-    def setsockopt(self, *args):
-        if args != (socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr"):
-            return set_option(self, *args)
-        requests.append(args)
-        if not is_allowed:
-            raise PermissionError
-
-    socket.socket.setsockopt, before = setsockopt, probing()
-    with warnings.catch_warnings(record=True) as caught:
+def warnings_about_bbr(is_allowed):
+    with (
+        mock.patch.object(_core, "tune_socket", return_value=is_allowed) as tune,
+        warnings.catch_warnings(record=True) as caught,
+    ):
         warnings.simplefilter("always")
         _optimizer = ours(mlp(), **DELAYED)
-    assert len(probing() - before) == 3
     dist.barrier()
-    return len(requests), sum(tcp.ADVICE in str(each.message) for each in caught)
+    return tune.call_count, sum(tcp.ADVICE in str(each.message) for each in caught)
 
 
 @pytest.mark.gloo_only
-@pytest.mark.parametrize(
-    ("switch", "is_long", "is_allowed", "expected"),
-    [
-        ("", True, True, (3, 0)),
-        ("", True, False, (3, 1)),
-        ("", False, False, (0, 0)),
-        ("0", True, False, (0, 0)),
-        ("1", False, True, (3, 0)),
-    ],
-)
-def test_long_links_get_bbr_or_one_warning(ranks, switch, is_long, is_allowed, expected):
-    assert ranks(2, congestion, switch, is_long, is_allowed) == [expected] * 2
+@pytest.mark.parametrize("is_allowed", [True, False])
+def test_a_host_that_refuses_bbr_causes_one_warning(ranks, is_allowed):
+    assert ranks(2, warnings_about_bbr, is_allowed) == [(3, 0 if is_allowed else 1)] * 2
 
 
-def primed_sizes(congestion, round_trip, seconds):
-    """Only rank 1 sees such a link, on which each exchange takes `seconds`."""
-    rank, state_of = dist.get_rank(), tcp.state_of
-    link = {"congestion": congestion, "round_trip": round_trip * rank}
-    tcp.state_of, os.environ[tcp.SWITCH] = lambda s: state_of(s)._replace(**link), "0"
-    priming.FIRST_BYTES, priming.MOST_BYTES, priming.MOST_ROUND_TRIPS = 8, 64, 4
-    model, sizes, exchange = mlp(), [], Communicator.exchange
-    priming.time = mock.Mock(monotonic=lambda: rank * seconds * len(sizes))
-    Communicator.exchange = lambda *args: (sizes.append(sum(args[2])), exchange(*args))[1]
+def priming_exchanges(congestion, round_trip):
+    """Only rank 1 sees such a link. The model is so small that one exchange primes it."""
+    link = {"congestion": congestion, "round_trip": round_trip * dist.get_rank()}
+    model, state_of, exchange = mlp(), tcp.state_of, mock.Mock(wraps=Communicator.exchange)
+    tcp.state_of, priming.LEAST_BYTES = lambda s: state_of(s)._replace(**link), 16
+    Communicator.exchange = lambda *args: exchange(*args)
     random_state = torch.get_rng_state()
     for _ in range(2):
         ours(model)
     assert torch.equal(random_state, torch.get_rng_state())
-    return sizes
-
-
-PRIMED = {
-    ("bbr", 0.05, 0): [8, 32, 64],
-    ("bbr", 0.05, 0.5): [8],  # The link is full.
-    ("bbr", 1, 5): [8],  # The time is over.
-    ("bbr", 1e-4, 0): [],
-    ("cubic", 0.05, 0): [],
-}
+    return exchange.call_count
 
 
 @pytest.mark.gloo_only
-@pytest.mark.parametrize("link", PRIMED)
-def test_long_links_with_bbr_are_primed_once_and_within_bounds(ranks, link):
-    assert ranks(2, primed_sizes, *link) == [PRIMED[link]] * 2
+@pytest.mark.parametrize(
+    ("link", "expected"), [(("bbr", 0.05), 1), (("bbr", 1e-4), 0), (("cubic", 0.05), 0)]
+)
+def test_long_links_with_bbr_are_primed_once(ranks, link, expected):
+    assert ranks(2, priming_exchanges, *link) == [expected] * 2
 
 
 def lost_while_priming():
-    priming.FIRST_BYTES, priming._round_trip = 8, lambda _: (0.05, True, False)
+    priming.LEAST_BYTES, priming._round_trip = 16, lambda _: (0.05, True, False)
     comm = Communicator(dist.new_group(), machine.device())
     comm.connect(pairwise=True)
     dist.barrier()
@@ -205,7 +176,7 @@ def test_a_lost_peer_ends_the_priming(ranks):
 
 
 def bad_switch():
-    os.environ[tcp.SWITCH] = "off" if dist.get_rank() else "0"
+    os.environ["SCAPE_BBR"] = "off" if dist.get_rank() else "0"
     with pytest.raises(ValueError, match=r"rank 1: .* SCAPE_BBR is 'off', expected 0, 1 or auto"):
         ours(mlp())
 
@@ -213,18 +184,6 @@ def bad_switch():
 @pytest.mark.gloo_only
 def test_a_bad_switch_is_refused_on_all_ranks(ranks):
     ranks(2, bad_switch)
-
-
-@pytest.mark.parametrize("timeout", [1, 600, 3600])
-def test_probes_are_frequent_and_outlast_the_timeout(monkeypatch, timeout):
-    monkeypatch.setenv(tcp.SWITCH, "1")
-    with socket.create_server((HOST, 0)) as s, socket.create_connection(s.getsockname()) as end:
-        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
-        assert tcp.tune(end, timeout) == tcp.state_of(end).has_bbr
-        assert tcp.state_of(end).has_bbr or "bbr" not in tcp.host_settings().allowed
-        options = socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT
-        seconds, count = (end.getsockopt(socket.IPPROTO_TCP, option) for option in options)
-        assert tcp.state_of(end).keepalive == seconds <= 30 and seconds * count >= timeout
 
 
 def requests_of_a_group(is_lazy):

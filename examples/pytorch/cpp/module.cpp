@@ -12,6 +12,7 @@
 #include "channels.hpp"
 #include "density_control.hpp"
 #include "division.hpp"
+#include "link.hpp"
 #include "optimizer.hpp"
 #include "rates.hpp"
 #include "reshard.hpp"
@@ -323,6 +324,7 @@ NB_MODULE(_core, m) {
   bind_channels(m);
   bind_density_control(m);
   bind_division(m);
+  bind_link(m);
   bind_rates(m);
   bind_retention(m);
 #if SCAPE_CUDA

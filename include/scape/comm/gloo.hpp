@@ -127,7 +127,7 @@ class gloo_communicator {
       : rank_(first->rank()),
         size_(first->size()),
         options_(options),
-        engine_(detail::link_trial::run(who(name), std::move(first), options)) {
+        engine_(detail::gloo_trial::run(who(name), std::move(first), options)) {
     engine_->restart_numbers();
   }
 

@@ -4,8 +4,8 @@
 //! @file
 //! Everything that a framework's binding needs beyond the public headers: the individual phases of
 //! a step, a checkpoint loader, hierarchical sync over the framework's own collectives, the
-//! building blocks of resharding and regrouping, and the rules for channels, a warm-up's memory
-//! and the checkpoints to keep.
+//! building blocks of resharding and regrouping, and the rules for links, channels, a warm-up's
+//! memory and the checkpoints to keep.
 
 #include <array>
 #include <cstddef>
@@ -23,6 +23,9 @@
 #include <scape/detail/checkpoint/residual_mean.hpp>
 #include <scape/detail/checkpoint/retention.hpp>
 #include <scape/detail/comm/channel_count.hpp>
+#include <scape/detail/comm/link/addresses.hpp>
+#include <scape/detail/comm/link/tcp.hpp>
+#include <scape/detail/comm/link/trial.hpp>
 #include <scape/detail/embedding/embedded_node.hpp>
 #include <scape/detail/optimizer/density_control.hpp>
 #include <scape/detail/optimizer/division.hpp>

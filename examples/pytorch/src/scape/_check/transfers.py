@@ -14,7 +14,8 @@ import torch
 from .._comm.all_reduces import sum_each_over
 from .._comm.communicator import Communicator
 from .._comm.host.mailbox import mailbox_of
-from .._comm.host.priming import MOST_CONNECTIONS, noise_exchange, prime, spread
+from .._comm.host.priming import noise_exchange, prime, spread
+from .._core import MOST_CONNECTIONS
 from .job import Job
 from .prediction import Curve, Message
 
@@ -128,7 +129,8 @@ def link_rates(job: Job, round_trips: dict[tuple[int, int], float]) -> list[floa
     own, sizes, rates = job.between.rank, dict.fromkeys(round_trips, FIRST_BYTES), {}
     while sizes:
         counts = [sizes.get((min(own, i), max(own, i)), 0) for i in range(job.between.size)]
-        mine = _seconds(job, "timing the links", noise_exchange(job.between, counts), 2)
+        exchange = noise_exchange(job.between, sum(counts))
+        mine = _seconds(job, "timing the links", partial(exchange, counts), 2)
         for pair, seconds in zip(sizes, job.largest([mine * (own in pair) for pair in sizes])):
             latency = round_trips[pair] / 2
             rates[pair] = job.ranks_per_node * sizes[pair] / max(seconds - latency, seconds / 2)
@@ -152,7 +154,7 @@ def all_to_all(comm: Communicator, size: int) -> Callable[[], object]:
     counts = spread(comm, max(size, SHORTEST_BYTES))
     if comm.via_host is not None:
         comm.via_host.reserve(2 * sum(counts))
-    return noise_exchange(comm, counts)
+    return partial(noise_exchange(comm, sum(counts)), counts)
 
 
 def rough_curve(job: Job, comm: Communicator, most: float = math.inf) -> Curve:

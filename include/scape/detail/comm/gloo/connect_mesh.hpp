@@ -27,7 +27,6 @@
 #include <utility>
 #include <vector>
 
-#include <scape/detail/comm/gloo/addresses.hpp>
 #include <scape/detail/comm/gloo/meeting_point.hpp>
 #include <scape/detail/comm/gloo/mesh.hpp>
 #include <scape/detail/comm/gloo/options.hpp>
@@ -35,6 +34,7 @@
 #include <scape/detail/comm/gloo/sockets.hpp>
 #include <scape/detail/comm/gloo/transport.hpp>
 #include <scape/detail/comm/gloo/verdict.hpp>
+#include <scape/detail/comm/link/addresses.hpp>
 #include <scape/error.hpp>
 #include <scape/span.hpp>
 
@@ -250,7 +250,6 @@ class mesh_attempt {
   //! passed through NAT, several sockets at a shared port may qualify. All of those are tuned, and
   //! the rest is left to the peer, which has dialled and knows its socket.
   void tune() {
-    auto const slowest_for_bbr = bbr_from(who_);
     auto const sockets = connected_sockets();
     std::map<std::string, int> by_ends;
     for (auto const& [own, socket] : sockets)
@@ -268,30 +267,24 @@ class mesh_attempt {
       }
       for (int const socket : found) {
         fcntl(socket, F_SETFD, FD_CLOEXEC);
-        keep_alive(socket, options_.deadline);
-        if (round_trip_of(socket) >= slowest_for_bbr) use_bbr(who_, socket);
+        tune_or_warn(who_, socket, options_.deadline);
       }
       auto& link = mesh_.links_[at(c.peer)];
       link.leaves_machine = gloo_endpoint(c.theirs.address()).host != mesh_.host();
       if (found.size() != 1) continue;
       mesh_.sockets_[at(c.number)][at(c.peer)] = foreign_socket(found[0]);
       if (c.number > 0) continue;
-      link.round_trip = round_trip_of(found[0]);
-      check_exposure(c, endpoint::peer_of(found[0]).host, link.round_trip);
+      link.round_trip = tcp_state_of(found[0]).round_trip;
+      check_exposure(c, found[0], link.round_trip);
     }
   }
-  //! `host` is empty if the connection has failed since, which its first use reports.
-  void check_exposure(connection const& c, std::string const& host,
-                      std::chrono::microseconds round_trip) {
-    if (host.empty() || !is_exposed(host, round_trip, options_.trusted_network.value_or(false)))
-      return;
-    note(gloo_verdict::of(
-        kinds::refused,
-        concat({"rank ", group_.who.rank, " reaches rank ", group_.members[at(c.peer)],
-                " at the public address ", host, ", with a round trip of ",
-                round_trip.count() / 1000, " ms, so the weights would cross the internet ",
-                "unencrypted; connect the sites by a VPN such as WireGuard, or set ",
-                "SCAPE_TRUSTED_NETWORK=1 on all ranks if you trust that network"})));
+  void check_exposure(connection const& c, int socket, std::chrono::microseconds round_trip) {
+    auto const own = endpoint::of(socket).host, peer = endpoint::peer_of(socket).host;
+    if (peer.empty()) return;  // The connection has failed since, which its first use reports.
+    auto const why = link_refusal(peer, own, round_trip, options_.trusted_network.value_or(false));
+    if (why.empty()) return;
+    note(gloo_verdict::of(kinds::refused, concat({"between ranks ", group_.who.rank, " and ",
+                                                  group_.members[at(c.peer)], ", ", why})));
   }
 
   gloo_mesh mesh_;

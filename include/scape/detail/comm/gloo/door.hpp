@@ -27,10 +27,10 @@
 
 #include <scape/detail/base/warning.hpp>
 #include <scape/detail/base/xxh64.hpp>
-#include <scape/detail/comm/gloo/addresses.hpp>
 #include <scape/detail/comm/gloo/proof.hpp>
 #include <scape/detail/comm/gloo/timed_socket.hpp>
 #include <scape/detail/comm/gloo/verdict.hpp>
+#include <scape/detail/comm/link/addresses.hpp>
 #include <scape/error.hpp>
 #include <scape/span.hpp>
 

@@ -19,8 +19,8 @@
 #include <utility>
 #include <vector>
 
-#include <scape/detail/comm/gloo/addresses.hpp>
 #include <scape/detail/comm/gloo/timed_socket.hpp>
+#include <scape/detail/comm/link/addresses.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {

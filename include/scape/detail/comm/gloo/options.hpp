@@ -6,10 +6,12 @@
 
 #include <algorithm>
 #include <chrono>
-#include <cstdlib>
 #include <optional>
 #include <string>
 
+#include <scape/detail/base/environment.hpp>
+#include <scape/detail/comm/link/addresses.hpp>
+#include <scape/detail/comm/link/trial.hpp>
 #include <scape/error.hpp>
 
 namespace scape {
@@ -38,15 +40,6 @@ struct gloo_options {
 
 namespace detail {
 
-//! The most connections that a rank opens to make long messages faster.
-inline constexpr int most_connections = 64;
-
-//! Returns an environment variable, or an empty string if it is not set.
-[[nodiscard]] inline std::string environment_variable(char const* name) {
-  auto const* const value = std::getenv(name);
-  return value == nullptr ? "" : value;
-}
-
 //! Returns the options with the environment's defaults filled in. Throws argument_error if one of
 //! them is invalid.
 [[nodiscard]] inline gloo_options completed(caller who, gloo_options options) {
@@ -58,13 +51,7 @@ inline constexpr int most_connections = 64;
          concat({"connections is ", options.connections, ", expected 0 to ", most_connections}));
   if (!options.secret) options.secret = environment_variable("SCAPE_SECRET");
   if (!options.job) options.job = environment_variable("SCAPE_JOB");
-  if (!options.trusted_network) {
-    auto const value = environment_variable("SCAPE_TRUSTED_NETWORK");
-    expect(value.empty() || value == "0" || value == "1", who,
-           concat({"the environment variable SCAPE_TRUSTED_NETWORK is '", value,
-                   "', expected 0 or 1"}));
-    options.trusted_network = value == "1";
-  }
+  if (!options.trusted_network) options.trusted_network = is_network_trusted(who);
   return options;
 }
 

@@ -20,7 +20,6 @@
 #include <vector>
 
 #include <scape/detail/base/warning.hpp>
-#include <scape/detail/comm/gloo/addresses.hpp>
 #include <scape/detail/comm/gloo/connect_mesh.hpp>
 #include <scape/detail/comm/gloo/door.hpp>
 #include <scape/detail/comm/gloo/meeting_point.hpp>
@@ -29,6 +28,7 @@
 #include <scape/detail/comm/gloo/sockets.hpp>
 #include <scape/detail/comm/gloo/timed_socket.hpp>
 #include <scape/detail/comm/gloo/verdict.hpp>
+#include <scape/detail/comm/link/addresses.hpp>
 #include <scape/error.hpp>
 #include <scape/span.hpp>
 

@@ -2,8 +2,7 @@
 #pragma once
 
 //! @file
-//! Finds the sockets that Gloo has opened, and tunes them for a long link. It needs Linux, and
-//! changes no setting of the system.
+//! Finds the sockets that Gloo has opened, and tunes them. It needs Linux.
 
 #include <fcntl.h>
 #include <netinet/in.h>
@@ -12,34 +11,27 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include <algorithm>
-#include <array>
 #include <atomic>
 #include <charconv>
 #include <chrono>
 #include <csignal>
-#include <cstddef>
 #include <cstdint>
 #include <filesystem>
 #include <map>
 #include <string>
-#include <string_view>
 #include <system_error>
 #include <thread>
 #include <utility>
 #include <vector>
 
 #include <scape/detail/base/warning.hpp>
-#include <scape/detail/comm/gloo/addresses.hpp>
-#include <scape/detail/comm/gloo/options.hpp>
 #include <scape/detail/comm/gloo/timed_socket.hpp>
 #include <scape/detail/comm/gloo/verdict.hpp>
+#include <scape/detail/comm/link/addresses.hpp>
+#include <scape/detail/comm/link/tcp.hpp>
 #include <scape/error.hpp>
 
 namespace scape::detail {
-
-//! A link with a shorter round trip is within a data centre, where TCP's defaults suffice.
-inline constexpr std::chrono::microseconds long_round_trip{1000};
 
 //! Returns the open descriptors of this process.
 [[nodiscard]] inline std::vector<int> open_descriptors() {
@@ -127,47 +119,12 @@ inline constexpr int spare_descriptors = 8;
       rank);
 }
 
-//! Returns the shortest round trip that TCP has measured on a connection.
-[[nodiscard]] inline std::chrono::microseconds round_trip_of(int socket) noexcept {
-  // The C library's tcp_info ends before the kernel's tcpi_min_rtt, so both are read as words.
-  constexpr std::size_t smoothed = offsetof(tcp_info, tcpi_rtt) / 4, shortest = 37;
-  std::array<std::uint32_t, shortest + 1> info = {};
-  info[shortest] = ~0U;
-  socklen_t length = sizeof(info);
-  getsockopt(socket, IPPROTO_TCP, TCP_INFO, info.data(), &length);
-  return std::chrono::microseconds(std::min(info[smoothed], info[shortest]));
-}
-
-//! Returns the shortest round trip at which a connection should use BBR. Throws argument_error if
-//! the environment variable SCAPE_BBR is invalid.
-[[nodiscard]] inline std::chrono::microseconds bbr_from(caller who) {
-  auto const value = environment_variable("SCAPE_BBR");
-  if (value.empty() || value == "auto") return long_round_trip;
-  expect(value == "0" || value == "1", who,
-         concat({"the environment variable SCAPE_BBR is '", value, "', expected 0, 1 or auto"}));
-  return value == "1" ? std::chrono::microseconds::zero() : std::chrono::microseconds::max();
-}
-
-//! Enables TCP keepalive, so that firewalls do not drop an idle connection. Unanswered probes close
-//! it no sooner than after `timeout` or an hour, whichever is shorter.
-inline void keep_alive(int socket, std::chrono::milliseconds timeout) noexcept {
-  int const on = 1, probes = 127;  // Linux allows no more probes.
-  auto const seconds = static_cast<int>(std::clamp<std::int64_t>(
-      std::chrono::ceil<std::chrono::seconds>(timeout / probes).count(), 2, 30));
-  setsockopt(socket, IPPROTO_TCP, TCP_KEEPCNT, &probes, sizeof(probes));
-  setsockopt(socket, IPPROTO_TCP, TCP_KEEPIDLE, &seconds, sizeof(seconds));
-  setsockopt(socket, IPPROTO_TCP, TCP_KEEPINTVL, &seconds, sizeof(seconds));
-  setsockopt(socket, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof(on));
-}
-
-//! Switches a socket to BBR, and warns once per process if the system refuses.
-inline void use_bbr(caller who, int socket) {
+//! Like tune_socket(), but warns once per process if the system refuses BBR.
+inline void tune_or_warn(caller who, int socket, std::chrono::milliseconds timeout) {
   static std::atomic<bool> has_warned = false;
-  constexpr std::string_view bbr = "bbr";
-  if (setsockopt(socket, IPPROTO_TCP, TCP_CONGESTION, bbr.data(), bbr.size()) == 0) return;
-  if (has_warned.exchange(true)) return;
+  if (tune_socket(socket, timeout, bbr_from(who)) || has_warned.exchange(true)) return;
   warn(who, concat({"this host does not allow BBR on a link with a round trip of ",
-                    round_trip_of(socket).count() / 1000,
+                    tcp_state_of(socket).round_trip.count() / 1000,
                     " ms. A little packet loss can then make steps ten times as long. As root, "
                     "run: sysctl -w net.ipv4.tcp_congestion_control=bbr. SCAPE_BBR=0 accepts the "
                     "host's choice"}));

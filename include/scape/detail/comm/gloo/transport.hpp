@@ -29,7 +29,7 @@
 #include <string>
 #include <system_error>
 
-#include <scape/detail/comm/gloo/addresses.hpp>
+#include <scape/detail/comm/link/addresses.hpp>
 
 namespace scape::detail {
 

@@ -12,6 +12,8 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
+from ... import _core
+
 LOOPBACK = "127.0.0.1"
 SIOCGIFFLAGS, SIOCGIFADDR, IFF_RUNNING = 0x8913, 0x8915, 0x40  # Linux's values for interface ioctls
 NCCL_PREFERENCE = "ib", "^docker,lo,virbr", "docker", "lo", "virbr"
@@ -22,10 +24,7 @@ def variable_of(backend: str) -> str:
 
 
 def is_loopback(address: str) -> bool:
-    try:
-        return ipaddress.ip_address(address).is_loopback
-    except ValueError:
-        return address == "localhost"
+    return address == "localhost" or bool(_core.is_loopback(address))
 
 
 def listen_on(address: str, port: int = 0) -> socket.socket:
@@ -52,7 +51,7 @@ def listen_as(host: str, port: int, has_secret: bool) -> socket.socket:
     """Listens on the address of `host`, which is this machine. Debian gives a machine's own name a
     loopback address. Others know that name by another, so a job with a secret then takes all."""
     _, (address, _) = _resolve(host, port)
-    takes_all = has_secret and is_loopback(address) and not is_loopback(host)
+    takes_all = has_secret and is_loopback(address) and _core.is_machine_name(host)
     return listen_on("" if takes_all else address, port)
 
 

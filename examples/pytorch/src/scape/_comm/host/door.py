@@ -38,10 +38,9 @@ def _read(connection: socket.socket, size: int) -> bytes:
     return data
 
 
-def _link_refusal(connection: socket.socket) -> str | None:
+def _link_refusal(connection: socket.socket) -> str:
     ends = connection.getpeername()[0], connection.getsockname()[0]
-    round_trip = tcp.state_of(connection).round_trip
-    return trust.link_refusal(ends, round_trip, trust.is_network_trusted())
+    return str(trust.link_refusal(*ends, tcp.state_of(connection).round_trip))
 
 
 def prepare(connection: socket.socket, timeout: float | None) -> None:

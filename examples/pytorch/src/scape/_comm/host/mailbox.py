@@ -11,7 +11,6 @@ from __future__ import annotations
 import atexit
 import os
 import struct
-import sys
 import threading
 import time
 import weakref
@@ -176,10 +175,6 @@ class Mailbox:
         """The bytes of a slot on the group's own connections."""
         return self._main.capacity
 
-    @capacity.setter
-    def capacity(self, size: int) -> None:
-        self._main.capacity = size
-
     @property
     def connections(self) -> int:
         """How many connections per peer carry long messages."""
@@ -207,7 +202,7 @@ class Mailbox:
             transfer.wait()
             was_slow = time.perf_counter() - begin > NEAR_SECONDS
             if not any(flag[0] for flag in flags):
-                self.capacity, self.is_far = NEAR_EAGER_BYTES // len(self.peers), False
+                self._main.capacity, self.is_far = NEAR_EAGER_BYTES // len(self.peers), False
                 return
 
     def spread(self, backends: Sequence[Any], stripe_bytes: int, eager_bytes: int) -> None:
@@ -413,7 +408,7 @@ def mailbox_of(group: dist.ProcessGroup | None) -> Mailbox | None:
     if group not in _mailboxes:
         size = dist.get_world_size(group)  # raises if there is no default group
         _mailboxes[group] = None
-        tcp = sys.platform == "linux" and "TCP" in os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP")
+        tcp = "TCP" in os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP")
         if tcp and size > 1 and "cpu:gloo" in dist.get_backend_config(group):
             backend = c10d.get_backend(group, torch.device("cpu"))
             if isinstance(backend, dist.ProcessGroupGloo):  # excludes torch's debugging wrapper

@@ -26,6 +26,7 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
+from ... import _core
 from ..._torch import c10d
 from ..connections import disconnect, disconnect_sockets_with
 from ..lifeline import link_of
@@ -97,12 +98,11 @@ def _opened(found: Iterable[Connection]) -> Iterator[socket.socket]:
 
 def _refusal(found: Collection[Connection]) -> str | None:
     """Says why no state may cross these connections, or returns None."""
-    is_trusted = trust.is_network_trusted()
     for each in found:
         # An open connection has more samples by now. Its first may include an ARP request.
         state = [each.state, *map(tcp.state_of, _opened([each]))][-1]
-        if refusal := trust.link_refusal((each.peer[0], each.own[0]), state.round_trip, is_trusted):
-            return refusal
+        if refusal := trust.link_refusal(each.peer[0], each.own[0], state.round_trip):
+            return str(refusal)
     return None
 
 
@@ -117,14 +117,17 @@ def _tune(found: Collection[Connection], timeout: timedelta, nccl: bool = True) 
     global _has_warned
     for each in found:
         keep_from_children(each.handle)
-    refused = [tcp.state_of(s) for s in _opened(found) if not tcp.tune(s, timeout.total_seconds())]
+    seconds = timeout.total_seconds()
+    refused = [
+        tcp.state_of(s) for s in _opened(found) if not _core.tune_socket(s.fileno(), seconds)
+    ]
     if refused and not _has_warned:
         _has_warned, worst = True, max(refused, key=lambda state: state.round_trip)
         warnings.warn(
             f"scape: a link with a round trip of {worst.round_trip * 1e3:.0f} ms uses TCP's "
             f"{worst.congestion}, because this host does not allow BBR. A little packet loss can "
             f"then make steps ten times as long. {'. '.join(tcp.remedies(nccl))}. "
-            f"{tcp.SWITCH}=0 accepts the host's choice",
+            "SCAPE_BBR=0 accepts the host's choice",
             stacklevel=1,
         )
 

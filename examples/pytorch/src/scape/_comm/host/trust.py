@@ -4,24 +4,16 @@
 from __future__ import annotations
 
 import hmac
-import ipaddress
 import os
-from collections.abc import Iterable
 
+from ... import _core
 from .addresses import is_loopback
 
 SECRET, JOB, TRUSTED = "SCAPE_SECRET", "SCAPE_JOB", "SCAPE_TRUSTED_NETWORK"
 PROOF_BYTES = 16
-LONG_SECONDS = 0.005  # A link with such a round trip is taken to leave the data centre.
-_NOT_PUBLIC = [
-    ipaddress.ip_network(each)
-    for each in (
-        *("127.0.0.0/8", "::1/128"),  # loopback
-        *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"),  # private, unique-local
-        "100.64.0.0/10",  # shared
-        *("169.254.0.0/16", "fe80::/10"),  # link-local
-    )
-]
+
+# Both raise ValueError if the variable SCAPE_TRUSTED_NETWORK is invalid.
+is_network_trusted, link_refusal = _core.is_network_trusted, _core.link_refusal
 
 
 class Secret:
@@ -51,28 +43,3 @@ class Secret:
     def only_for(self, purpose: str) -> Secret:
         """Returns a secret whose proofs are valid for no other purpose."""
         return Secret(self.sign("purpose", purpose).hex(), "")
-
-
-def is_public(address: str) -> bool:
-    parsed = ipaddress.ip_address(address.partition("%")[0])
-    parsed = getattr(parsed, "ipv4_mapped", None) or parsed
-    return not any(parsed in network for network in _NOT_PUBLIC)
-
-
-def is_network_trusted() -> bool:
-    """Raises ValueError if the environment variable SCAPE_TRUSTED_NETWORK is invalid."""
-    if (value := os.environ.get(TRUSTED) or "0") not in ("0", "1"):
-        raise ValueError(f"the environment variable {TRUSTED} is {value!r}, expected 0 or 1")
-    return value == "1"
-
-
-def link_refusal(ends: Iterable[str], round_trip: float, is_trusted: bool) -> str | None:
-    """Says why no state may cross a link between the addresses `ends`, or returns None."""
-    public = next(filter(is_public, ends), None)
-    if public is None or round_trip < LONG_SECONDS or is_trusted:
-        return None
-    return (
-        f"the link to the public address {public} has a round trip of {1e3 * round_trip:.0f} ms, "
-        "so the weights would cross the internet unencrypted. Use the addresses of a VPN, or "
-        f"export {TRUSTED}=1 on all hosts if nobody else can read this network"
-    )

@@ -15,6 +15,9 @@
 #include <string>
 #include <string_view>
 
+#include <scape/detail/base/environment.hpp>
+#include <scape/error.hpp>
+
 namespace scape::detail {
 
 //! An IP address and a port, as numbers in text.
@@ -59,9 +62,11 @@ enum class address_scope { loopback, private_network, internet };
 //! unique-local ranges. Whatever is no IP address counts as the internet.
 [[nodiscard]] inline address_scope scope_of(std::string const& host) {
   auto const bare = host.substr(0, host.find('%'));  // An IPv6 address may name its interface.
+  constexpr std::string_view mapped = "::ffff:";  // An IPv6 socket puts it before IPv4 addresses.
   in6_addr six = {};
   in_addr four = {};
-  if (inet_pton(AF_INET, bare.c_str(), &four) == 1) {
+  if (inet_pton(AF_INET, bare.c_str() + (bare.starts_with(mapped) ? mapped.size() : 0), &four) ==
+      1) {
     auto const is_in = [&](std::uint32_t first, std::uint32_t second, int prefix) {
       return (ntohl(four.s_addr) ^ (first << 24 | second << 16)) >> (32 - prefix) == 0;
     };
@@ -81,12 +86,30 @@ enum class address_scope { loopback, private_network, internet };
   return scope_of(host) == address_scope::loopback;
 }
 
-//! Returns whether a link to `host` is refused, because it probably crosses the open internet. A
-//! shorter one to a public address is within a cluster that has such addresses.
-[[nodiscard]] inline bool is_exposed(std::string const& host, std::chrono::microseconds round_trip,
-                                     bool is_trusted) {
-  return !is_trusted && round_trip >= std::chrono::milliseconds(5) &&
-         scope_of(host) == address_scope::internet;
+//! Reads the environment variable SCAPE_TRUSTED_NETWORK. Throws argument_error if it is invalid.
+[[nodiscard]] inline bool is_network_trusted(caller who) {
+  auto const value = environment_variable("SCAPE_TRUSTED_NETWORK");
+  expect(
+      value.empty() || value == "0" || value == "1", who,
+      concat({"the environment variable SCAPE_TRUSTED_NETWORK is '", value, "', expected 0 or 1"}));
+  return value == "1";
+}
+
+//! Says why no state may cross the link between two addresses, or returns an empty string. A long
+//! link with a public end probably crosses the open internet. A short one is within a cluster that
+//! has such addresses.
+[[nodiscard]] inline std::string link_refusal(std::string const& peer, std::string const& own,
+                                              std::chrono::duration<double> round_trip,
+                                              bool is_trusted) {
+  auto const& end = scope_of(peer) == address_scope::internet ? peer : own;
+  if (is_trusted || round_trip < std::chrono::milliseconds(5) ||
+      scope_of(end) != address_scope::internet)
+    return {};
+  return concat({"the link to the public address ", end, " has a round trip of ",
+                 std::chrono::round<std::chrono::milliseconds>(round_trip).count(),
+                 " ms, so the weights would cross the internet unencrypted. Use the addresses of a "
+                 "VPN, or export SCAPE_TRUSTED_NETWORK=1 on all hosts if nobody else can read this "
+                 "network"});
 }
 
 //! Returns whether `name` is a machine's name, by which other machines may know it too. The names

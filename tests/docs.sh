@@ -72,10 +72,8 @@ check_options() { # <program> <folder with its sources>
   done
 }
 for program in train_gpt nccl_multi_gpu; do check_options $program examples/$program; done
-for program in paci basis_rotation; do
-  check_options $program bench/studies/$program
-  check_options ${program}_nccl examples/$program
-done
+for program in paci basis_rotation; do check_options ${program}_nccl examples/$program; done
+check_options basis_rotation bench/studies/basis_rotation
 check_options train.py examples/pytorch
 
 # Quoted messages: the parts around each ellipsis, in the first column of the tables of messages.

@@ -2,7 +2,7 @@
 # A run of each program. The scripts keep it short unless SCAPE_TEST_ALL is 1.
 set(programs train_gpt)
 if(SCAPE_TEST_ALL)
-  list(APPEND programs paci basis_rotation)
+  list(APPEND programs basis_rotation)
 endif()
 foreach(example IN LISTS programs)
   if(TARGET ${example})
@@ -35,14 +35,14 @@ if(TARGET scape_gpt AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-Og")
   endforeach()
 endif()
 
-# The unit tests of the studies. Without SCAPE_TEST_ALL they are built on request.
+# The unit tests of the examples. Without SCAPE_TEST_ALL they are built on request.
 if(TARGET scape_gpt AND TARGET scape_doctest_main)
   file(GLOB sources CONFIGURE_DEPENDS test_*.cpp)
   foreach(source IN LISTS sources)
     cmake_path(GET source STEM name)
     add_executable(${name} ${source})
     target_link_libraries(${name} PRIVATE
-      scape_doctest_main scape_host_test sparse_training stage_optimizer)
+      scape_doctest_main scape_host_test sparse_training)
     set_target_properties(${name} PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/tests)
     if(SCAPE_TEST_ALL)
       scape_register_test(${name} train_gpt 300 ${name})

@@ -88,20 +88,14 @@ add_test(NAME mpi_hierarchical.killed
 set_tests_properties(mpi_hierarchical.killed PROPERTIES
   LABELS mpi TIMEOUT 600 ENVIRONMENT "${mpi_environment}")
 
-set(programs train_gpt)
-if(SCAPE_TEST_ALL)
-  list(APPEND programs paci)
+if(TARGET train_gpt)
+  add_dependencies(mpi_tests train_gpt)
+  add_test(NAME mpi_train_gpt
+           COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/train_gpt.sh $<TARGET_FILE:train_gpt>
+                   ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} ${mpi_flags})
+  set_tests_properties(mpi_train_gpt PROPERTIES
+    LABELS mpi TIMEOUT 600 PROCESSORS 2 ENVIRONMENT "${mpi_environment}")
 endif()
-foreach(example IN LISTS programs)
-  if(TARGET ${example})
-    add_dependencies(mpi_tests ${example})
-    add_test(NAME mpi_${example}
-             COMMAND sh ${CMAKE_CURRENT_SOURCE_DIR}/${example}.sh $<TARGET_FILE:${example}>
-                     ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} ${mpi_flags})
-    set_tests_properties(mpi_${example} PROPERTIES
-      LABELS mpi TIMEOUT 600 PROCESSORS 2 ENVIRONMENT "${mpi_environment}")
-  endif()
-endforeach()
 
 if(NOT SCAPE_TEST_ALL)
   return()

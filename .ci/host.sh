@@ -214,5 +214,4 @@ bench() {
   time_collectives "$programs/collectives/collectives_threads"
   time_collectives "${open_mpi[@]}" -n 3 "$programs/collectives/collectives_mpi"
   time_collectives over_gloo "$programs/collectives/collectives_gloo"
-  over_gloo "$programs/hidden_step" 20000 0 | grep 'delay 0'
 }

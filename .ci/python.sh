@@ -227,11 +227,11 @@ convergence() {
   "$env/bin/python" -m pytest -rs --durations=3 tests/convergence
 }
 
-# The step timer with every workload.
+# The benchmarks of steps and of features.
 step_timer() {
   needs_suite frameworks || return 0
   pip_install -r bench/convergence/requirements.txt
-  sh cmake/bootstrap.sh install iperf3 ninja-build libgloo-dev
+  sh cmake/bootstrap.sh install ninja-build libgloo-dev
   sh tests/step_cli.sh "$env/bin/python"
   CXXFLAGS=$(less_gc) cmake --preset bench -B build/features -G Ninja -DSCAPE_GLOO=ON \
     -DSCAPE_REQUIRE_DEPENDENCIES=OFF -DCMAKE_CXX_FLAGS_RELEASE=-O0

@@ -1,10 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-if(SCAPE_GLOO)
-  add_executable(hidden_step step/gloo/hidden.cpp)
-  target_link_libraries(hidden_step PRIVATE scape_development scape::gloo)
-  if(CMAKE_C_COMPILER_LOADED)
-    add_subdirectory(features)
-  endif()
+if(SCAPE_GLOO AND CMAKE_C_COMPILER_LOADED)
+  add_subdirectory(features)
 endif()
 if(CMAKE_SYSTEM_NAME STREQUAL Linux)
   add_subdirectory(checkpoint)

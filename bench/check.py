@@ -57,7 +57,7 @@ def train(args: argparse.Namespace, method: str, result: Path, rank: int) -> Non
     dist.init_process_group("gloo")
     damped = f"scape:density={args.density},damping={prediction.DAMPING}"
     peer = Peer("ddp-bf16" if method == "ddp" else f"{damped},{OPTIONS[method]}")
-    workload, ends = Layers(args, []), []
+    workload, ends = Layers(args), []
     run = workload.start(peer, torch.device("cpu"))
     for _ in range(workload.warmup(peer) + args.steps):
         run.step()

@@ -1,8 +1,7 @@
 #!/bin/sh
 # SPDX-License-Identifier: Apache-2.0
 # The step benchmark from the outside: every workload once at a tiny size.
-# Usage: step_cli.sh <absolute path of a python with scape, transformers and matplotlib>
-# It also needs iperf3.
+# Usage: step_cli.sh <absolute path of a python with scape>
 set -u
 program=$1
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -25,7 +24,8 @@ says '^peer +step ms +added ms +over best dense +best dense added / added +CPU m
   '^ddp( +-?[0-9.]+){4,5} +8\.39 ' '^ddp-bf16( +-?[0-9.]+){4,5} +4\.19 ' \
   '^ddp-zero( +-?[0-9.]+){4,5} +12\.58 ' '^scape( +-?[0-9.]+){4,5} +0\.1[0-9] ' \
   '^scape:overlap_backward=True( +-?[0-9.]+){4,5} +0\.1[0-9] ' \
-  '^scape:overlap_backward=True,residual_dtype=bfloat16( +-?[0-9.]+){4,5} +0\.1[0-9] '
+  '^scape:overlap_backward=True,residual_dtype=bfloat16( +-?[0-9.]+){4,5} +0\.1[0-9] ' \
+  '^ms by phase'
 awk '$1 == "alone" { slept = $2 >= 30 } END { exit !slept }' stdout || fail 'the layers did not sleep'
 step --size 1 --layer-ms 1 --steps 2 --warmup 2 --rounds 1 --micro-batches 5 --speeds 1 4 \
   --peers ddp-divided scape || fail 'unequal speeds'
@@ -48,11 +48,6 @@ says '^scape( +[0-9.]+){3} +0\.7[0-3]$' '^ddp-bf16( +[0-9.]+){3} +16\.78$' \
   '^scape: rank 0: connections per peer: [0-9]+$'
 step --workload messages --peers scape:density=0.5 && fail 'the stand-in took a density'
 grep -q 'takes no density' stderr || fail "the stand-in's density"
-
-PYTHONPATH=$root${PYTHONPATH:+:$PYTHONPATH} "$program" -m bench.exchange --megabytes 1 \
-  --repeats 1 --pause 0.01 --streams 2 --seconds 1 --omit 0 > stdout 2> stderr || fail 'an exchange'
-says '^exchange, back to back( +[0-9.]+){3,5}$' '^iperf3 -P 2, both directions +[0-9.]+$' \
-  '^iperf3 -P 2, one direction +[0-9.]+$'
 
 # The delay line cuts lost packets out of a segmented frame, and leaves the others intact.
 PYTHONPATH=$root "$program" - << 'END' > stdout 2> stderr || fail 'a lost packet'
@@ -86,31 +81,13 @@ END
 says 'at 1gbit, from 20 to 100 ms$' '^scape +1\.50$' \
   'at 1gbit with 0\.1% loss, from 20 to 60 ms$' '^scape +4\.00$'
 
-step --workload synthetic --help
-says '^The workload synthetic'
+step --workload messages --help
+says '^The workload messages'
 
 step --size 1 --layer-ms 1 --steps 2 --warmup 2 --rounds 1 --dtype bfloat16 \
   --peers ddp-defaults ddp-masters || fail 'bfloat16 weights'
 
-# The ranks receive 4 bytes per parameter of a float32 all-reduce, and nothing of a hidden one.
-step --workload synthetic --size 1 --steps 2 --warmup 3 --rounds 1 \
-  --peers fp32-plain bf16-tuned hidden scape:density=0.1,wire=float8 || fail 'synthetic'
-says '^peer +step ms +over plain dense +over best dense +CPU ms +MB +peak MiB +B/param$' \
-  '^fp32-plain +[0-9.]+ +1\.00 +[0-9.]+ +[0-9.]+ +4\.19 ' '^bf16-tuned( +[0-9.]+){4} +2\.10 ' \
-  '^hidden( +[0-9.]+){4} +0\.00 ' '^scape:density=0.1,wire=float8( +[0-9.]+){4} +0\.1[0-9] ' \
-  '^ms by phase'
-
-step --workload synthetic --peers ddp && fail 'an unknown peer ran'
+step --workload messages --peers ddp && fail 'an unknown peer ran'
 grep -q "this workload's peers are" stderr || fail 'an unknown peer'
-
-step --workload gpt --links loopback --out log --ranks 2 --device cpu --peers alone ddp-adamw \
-  scape-adamw:density=0.1 --steps 6 --evaluate-every 4 --layers 1 --width 16 --context 16 ||
-  fail 'gpt'
-says 'steps to it$' '^the loss that all have reached'
-grep -q '<svg' log/comparison.svg || fail 'comparison.svg'
-[ "$(cut -d , -f 1 log/local-2.csv | xargs)" = 'step 0 4 6' ] || fail 'the steps of local-2.csv'
-[ "$(column bytes log/local-0.csv)" = 0.0 ] || fail 'alone has received something'
-awk -v dense="$(column bytes log/local-1.csv)" -v sparse="$(column bytes log/local-2.csv)" \
-  'BEGIN { exit !(0 < sparse && sparse < dense) }' || fail 'the bytes of DDP and scape'
 
 finish

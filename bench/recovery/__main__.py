@@ -50,7 +50,7 @@ def main() -> None:
             raise ValueError(f"only scape can change its replicas: {others[0]}")
         for link in args.links:
             changes.bytes_per_second(link)
-        workload = Layers(args, [])
+        workload = Layers(args)
     except ValueError as error:
         parser.error(str(error))
     COMMANDS[args.command].main(workload)

@@ -7,4 +7,4 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "examples" / "pytorch"))  # for traffic.py and train.py
+sys.path.append(str(ROOT / "examples" / "pytorch"))  # for traffic.py

@@ -7,8 +7,6 @@
     python -m bench.step --peers alone ddp scape:recipe=recommended,density=0.04
     python -m bench.step --device cuda --ranks 8 --size 256
     python -m bench.step --workload messages --links 10gbit:100ms:0%    # those of a 1 B model
-    python -m bench.step --workload synthetic             # synchronization and optimizer alone
-    python -m bench.step --workload gpt --links 1gbit     # time to a loss
 
 --help describes the chosen workload. Needs Linux, and the package in examples/pytorch.
 """
@@ -16,13 +14,11 @@
 from __future__ import annotations
 
 import argparse
-import importlib
 
-from . import table, torch_engine
+from . import layers, messages, table, torch_engine
 from .launcher import LOOPBACK
 
-# These are modules, each with a class WORKLOAD.
-WORKLOADS = ("layers", "messages", "synthetic", "gpt")
+WORKLOADS = {"layers": layers, "messages": messages}
 
 
 def main() -> None:
@@ -36,7 +32,7 @@ def main() -> None:
     links += " With a loss, even of 0%%, the hosts have Linux's default TCP; otherwise it is tuned"
     parser.add_argument("--links", nargs="+", default=[LOOPBACK], help=links)
     parser.add_argument("--ranks", type=int, default=2, help="(default: %(default)s)")
-    module = importlib.import_module(f".{chosen.workload}", __package__)
+    module = WORKLOADS[chosen.workload]
     parser.description = f"{__doc__}\n{module.__doc__}"
     torch_engine.main(parser, module.WORKLOAD)
 

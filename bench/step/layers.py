@@ -128,10 +128,9 @@ def pass_early_steps(
 class Layers(Workload):
     kinds = (ALONE, DDP, DEFAULTS, HOOK, MASTERS, ZERO, DDP + DIVIDED, HOOK + DIVIDED, SCAPE)
     imports = ("torch.distributed.optim",)
-    back_to_back = True
 
-    def __init__(self, args: argparse.Namespace, other_options: list[str]) -> None:
-        super().__init__(args, other_options)
+    def __init__(self, args: argparse.Namespace) -> None:
+        super().__init__(args)
         if min(args.size, args.warmup) < 1:
             raise ValueError("--size and --warmup must be at least 1")
         self.layer_ms = LAYER_MS[args.device] if args.layer_ms is None else args.layer_ms
@@ -175,14 +174,13 @@ class Layers(Workload):
         kinds = (kind for kind in kinds if self.count or not kind.endswith(DIVIDED))
         return [*kinds, overlapped, *further, f"{SCAPE}:recipe=recommended"]
 
-    def variants(self, folder: Path) -> Iterator[str]:
-        size, self.folder = self.args.size, folder
+    def title(self) -> str:
+        size = self.args.size
         title = f"{size * LAYER:,} parameters, {size * self.layer_ms:g} ms of sleep per"
         if self.count is None:
-            yield f"{title} step"
-            return
+            return f"{title} step"
         least = self.count * size * self.layer_ms / sum(self.speeds)
-        yield f"{title} micro-batch at speed 1; the summed speeds allow {least:.0f} ms per step"
+        return f"{title} micro-batch at speed 1; the summed speeds allow {least:.0f} ms per step"
 
     def warmup(self, peer: Peer) -> int:
         return super().warmup(peer) if peer.is_scape else DENSE_WARMUP
@@ -208,7 +206,7 @@ class Layers(Workload):
         model = Model(self.args.size, self.layer_ms, device, self.dtype)
         ramp_steps = (peer.setting("ramp_steps") or 0) if self.times_ramp else 0
         sparse = {"ramp_steps": ramp_steps}
-        training = peers.training_of(model, peer, {}, sparse, DDP_BUCKET_MIB[device.type])
+        training = peers.training_of(model, peer, sparse, DDP_BUCKET_MIB[device.type])
 
         seconds, steps = model.forward_seconds, itertools.count()
 
@@ -229,7 +227,7 @@ class Layers(Workload):
         noise_mib = model.noise.nbytes / memory.MIB
         run = Run(step, self.args.size * LAYER, training.optimizer, note=note, input_mib=noise_mib)
         if ramp_steps:
-            run.ramp = Ramp(ramp_steps, time_steps(run, ramp_steps, device, None)[0])
+            run.ramp = Ramp(ramp_steps, time_steps(run, ramp_steps, device))
         if self.is_steady and training.optimizer and peer.setting("damping"):
             saved = self.folder / f"{peer.name} {dist.get_rank()}"
             pass_early_steps(model, training.optimizer, step, saved)

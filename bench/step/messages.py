@@ -20,8 +20,7 @@ import argparse
 import math
 import os
 import time
-from collections.abc import Iterator, Sequence
-from pathlib import Path
+from collections.abc import Sequence
 from unittest import mock
 
 import torch
@@ -52,12 +51,11 @@ def sleep_until(end: float) -> None:
 
 class Messages(Workload):
     kinds = (ALONE, HOOK, SCAPE)
-    back_to_back = True
     pins_ranks = False  # the connections' threads may use any core
     measures_memory = False
 
-    def __init__(self, args: argparse.Namespace, other_options: list[str]) -> None:
-        super().__init__(args, other_options)
+    def __init__(self, args: argparse.Namespace) -> None:
+        super().__init__(args)
         if args.device != "cpu":
             raise ValueError("the workload messages runs on CPUs")
         if not 0 <= args.compute < math.inf:
@@ -79,9 +77,9 @@ class Messages(Workload):
     def default_peers(self) -> Sequence[str]:
         return HOOK, SCAPE
 
-    def variants(self, folder: Path) -> Iterator[str]:
+    def title(self) -> str:
         parameters, seconds = self.args.parameters, self.args.compute
-        yield f"the messages of {parameters:,} parameters, {1e3 * seconds:g} ms of sleep per step"
+        return f"the messages of {parameters:,} parameters, {1e3 * seconds:g} ms of sleep per step"
 
     def warmup(self, peer: Peer) -> int:
         return super().warmup(peer) if peer.is_scape else OTHERS_WARMUP
@@ -99,7 +97,7 @@ class Messages(Workload):
         rows = max(round(parameters / layers / SIDE), 1)
         model = Model(layers, 1e3 * self.args.compute / layers, device, rows=rows)
         options = {**STAND_IN, "overlap_backward": True, "delay": 1}
-        training = peers.training_of(model, peer, {}, options)
+        training = peers.training_of(model, peer, options)
         optimizer = training.optimizer
 
         def step() -> None:

@@ -30,9 +30,7 @@ class Training:
     update: Callable[[], object]  # what follows the backward pass
 
 
-def dense(
-    model: torch.nn.Module, method: str, adamw: dict[str, Any], bucket_mib: int | None
-) -> Training:
+def dense(model: torch.nn.Module, method: str, bucket_mib: int | None) -> Training:
     buckets = {"bucket_cap_mb": bucket_mib} if bucket_mib else {}
     ddp = DistributedDataParallel(model, gradient_as_bucket_view=method != DEFAULTS, **buckets)
     if method == HOOK:
@@ -41,9 +39,9 @@ def dense(
     weights = list(model.parameters())
     masters = [p.detach().float() for p in weights] if method == MASTERS else []
     if method == ZERO:
-        optimizer = ZeroRedundancyOptimizer(weights, torch.optim.AdamW, **adamw, fused=True)
+        optimizer = ZeroRedundancyOptimizer(weights, torch.optim.AdamW, fused=True)
     else:
-        optimizer = torch.optim.AdamW(masters or weights, **adamw, fused=True)
+        optimizer = torch.optim.AdamW(masters or weights, fused=True)
     for master in masters:
         master.grad = torch.zeros_like(master)
 
@@ -61,7 +59,6 @@ def dense(
 def training_of(
     model: torch.nn.Module,
     peer: Peer,
-    adamw: dict[str, Any],
     sparse: dict[str, Any],
     ddp_bucket_mib: int | None = None,
 ) -> Training:
@@ -69,8 +66,8 @@ def training_of(
     if peer.kind == ALONE:
         return Training(model, None, lambda: None)
     if not peer.is_scape:
-        return dense(model, peer.kind.removesuffix(DIVIDED), adamw, ddp_bucket_mib)
-    options = {**adamw, "max_grad_norm": MAX_NORM, **sparse, **peer.options}
+        return dense(model, peer.kind.removesuffix(DIVIDED), ddp_bucket_mib)
+    options = {"max_grad_norm": MAX_NORM, **sparse, **peer.options}
     options.pop("divided", None)  # the workload reads it
     optimizer = scape.SparseAdamW(model.parameters(), model=model, **options)
     return Training(model, optimizer, optimizer.step)

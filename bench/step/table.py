@@ -3,16 +3,14 @@
 
 step ms      median over the timed steps, each until its last rank has finished
 added ms     less the step of the peer "alone"
-over ...     speed-up over the fastest of those dense peers
-... / added  the time that the fastest of those adds, divided by this peer's
+over ...     speed-up over the fastest dense peer
+... / added  the time that the fastest dense peer adds, divided by this peer's
 ramp s       scape's whole sparsity warm-up, with --time-ramp
 ramp adds s  less as many of the timed steps
 CPU ms       rank 0's processor time; on GPUs the time to enqueue the step
 MB           payload received per step, in the mean over ranks
 peak MiB     growth since before the model was made, on the larger rank; without NCCL's buffers
 B/param      the same per parameter
-loss         on held-out data after the last step
-... to it    seconds, MB and steps to the loss that all peers but "alone" have reached
 
 If a rate is given with several round trips, a last table has the round trips that a step waits for:
 the slope of its time from the shortest to the longest.
@@ -26,15 +24,6 @@ from typing import NamedTuple
 
 ALONE = "alone"
 PHASES = ("late", "transfer")
-
-
-class Point(NamedTuple):
-    """Of a loss curve. Seconds and bytes are those of all steps so far."""
-
-    step: int
-    seconds: float
-    bytes: float
-    loss: float
 
 
 class Ramp(NamedTuple):
@@ -56,9 +45,7 @@ class Result:
     cpu_ms: float | None = None
     peak_mib: float | None = None
     bytes_per_parameter: float | None = None
-    loss: float | None = None
     phases_ms: list[float] = field(default_factory=list)
-    curve: list[Point] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     ramp: Ramp | None = None
 
@@ -73,44 +60,31 @@ def print_rows(corner: str, rows: Mapping[str, Mapping[str, str]], titles: Seque
         print("  ".join([name.ljust(first), *map(str.rjust, cells, widths)]).rstrip(), flush=True)
 
 
-def print_table(results: Mapping[str, Result], baselines: Mapping[str, Sequence[str]]) -> None:
-    """`baselines` names groups of peers, each for a column of speed-ups."""
+def print_table(results: Mapping[str, Result], dense: Sequence[str]) -> None:
+    """The speed-ups refer to the fastest of the peers in `dense`."""
     times = {name: r.step_ms for name, r in results.items()}
-    fastest = {
-        title: min(times[name] for name in names if name in times)
-        for title, names in baselines.items()
-        if times.keys() & names
-    }
+    best = min((times[name] for name in dense if name in times), default=None)
 
-    def gain(dense_ms: float, added: float | None) -> float | None:
-        return (dense_ms - times[ALONE]) / added if added and added > 0 else None
+    def gain(added: float | None) -> float | None:
+        return (best - times[ALONE]) / added if best and added and added > 0 else None
 
-    curves = {name: r.curve for name, r in results.items() if r.curve and name != ALONE}
-    target = max((min(p.loss for p in curve) for curve in curves.values()), default=0.0)
     rows = {}
     for name, r in results.items():
-        reached = next((p for p in curves.get(name, ()) if p.loss <= target), None)
         added = r.step_ms - times[ALONE] if ALONE in times else None
         columns = [
             ("step ms", r.step_ms, 2),
             ("added ms", added, 2),
-            *((f"over {title}", ms / r.step_ms, 2) for title, ms in fastest.items()),
-            *((f"{title} added / added", gain(ms, added), 2) for title, ms in fastest.items()),
+            ("over best dense", best / r.step_ms if best else None, 2),
+            ("best dense added / added", gain(added), 2),
             ("ramp s", r.ramp.seconds if r.ramp else None, 2),
             ("ramp adds s", r.ramp.added_seconds(r.step_ms) if r.ramp else None, 2),
             ("CPU ms", r.cpu_ms, 2),
             ("MB", r.received_mb, 2),
             ("peak MiB", r.peak_mib, 0),
             ("B/param", r.bytes_per_parameter, 1),
-            ("loss", r.loss, 3),
-            ("s to it", reached.seconds if reached else None, 1),
-            ("MB to it", reached.bytes / 1e6 if reached else None, 1),
-            ("steps to it", reached.step if reached else None, 0),
         ]
         rows[name] = {title: f"{x:.{digits}f}" for title, x, digits in columns if x is not None}
     print_rows("peer", rows, [title for title, _, _ in columns])
-    if curves:
-        print(f"the loss that all have reached: {target:.3f}")
     for name, r in results.items():
         for note in r.notes:
             print(f"{name}: {note}")
@@ -138,9 +112,6 @@ def print_round_trips(by_link: Mapping[str, Mapping[str, Result]]) -> None:
         low, high = min(runs), max(runs)
         if low == high:
             continue
-        rows = {}
-        for name, near in runs[low].items():
-            far = runs[high][name]
-            rows[name] = {"round trips": f"{(far.step_ms - near.step_ms) / (high - low):.2f}"}
         print(f"\n== round trips waited for at {rate}, from {low:g} to {high:g} ms")
-        print_rows("peer", rows, ["round trips"])
+        for name, near in runs[low].items():
+            print(f"{name}  {(runs[high][name].step_ms - near.step_ms) / (high - low):.2f}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import statistics
 import time
-import warnings
 from contextlib import nullcontext
 
 import scape
@@ -14,7 +13,7 @@ import torch.distributed as dist
 from traffic import Traffic
 
 from . import memory
-from .table import PHASES, Point, Result
+from .table import PHASES, Result
 from .workload import Peer, Run, Workload
 
 
@@ -37,25 +36,21 @@ def finish(run: Run) -> None:
         run.optimizer.deliver()
 
 
-def time_steps(run: Run, count: int, device: torch.device, traffic: Traffic | None) -> list[float]:
-    """Wall seconds of `count` steps on the slower rank, and this rank's CPU seconds."""
-    gpu = device.type == "cuda"
-    synchronize = torch.cuda.synchronize if gpu else torch.cpu.synchronize
-    host_time = time.perf_counter if gpu else time.process_time  # NCCL's threads spin
-    run.prepare()
+def time_steps(run: Run, count: int, device: torch.device, traffic: Traffic | None = None) -> float:
+    """Wall seconds of `count` steps on the slower rank."""
+    synchronize = torch.cuda.synchronize if device.type == "cuda" else torch.cpu.synchronize
     synchronize()
     dist.barrier()
     synchronize()
     with traffic or nullcontext():
-        wall, cpu = time.perf_counter(), host_time()
+        start = time.perf_counter()
         for _ in range(count):
             run.step()
-        cpu = host_time() - cpu
         synchronize()
-        wall = time.perf_counter() - wall
+        seconds = time.perf_counter() - start
         if traffic:
             finish(run)  # so that the mask's all-gather has started, and counts
-    return [max(over_ranks(wall, device)), cpu]
+    return max(over_ranks(seconds, device))
 
 
 def time_back_to_back(run: Run, warmup: int, count: int, device: torch.device) -> list[float]:
@@ -101,59 +96,24 @@ def phases_ms(run: Run) -> list[float]:
     return [report[f"{phase}_ms"] for phase in PHASES if report]
 
 
-def intervals(steps: int, length: int) -> list[int]:
-    return [min(length, steps - first) for first in range(0, steps, length)]
-
-
 def measure(workload: Workload, peer: Peer, device: torch.device) -> Result:
     """Collective. Runs the warm-up and the timed steps."""
-
-    def mean(value: float) -> float:
-        return statistics.fmean(over_ranks(value, device))
-
     torch.optim.AdamW([torch.zeros(1)])  # its lazy imports would count as the optimizer's memory
     before = memory.used_mib(device)
     run = workload.start(peer, device)
     memory.reset_peak(device)
 
-    pauses = workload.interval == 1 and not workload.back_to_back
-    if pauses and peer.setting("delay") and dist.get_rank() == 0:
-        warnings.warn(
-            "this workload synchronizes the ranks and their GPUs after every step, so its times "
-            "do not show what the delay hides; use the workload layers",
-            stacklevel=1,
-        )
-
-    warmup, timed, traffic = workload.warmup(peer), workload.steps(peer), Traffic()
-    evaluate = run.loss if workload.has_curve else None
-    curve = [Point(0, 0, 0, mean(evaluate()))] if evaluate else []
-    steps, seconds, rows = 0, 0.0, []
-    counts = [n for of in (warmup, timed) for n in intervals(of, workload.interval)]
-    if workload.back_to_back:
-        times = time_back_to_back(run, warmup, timed, device)
-        counts, rows = [], [[*times, *phases_ms(run)]]
-    for count in counts:
-        wall, cpu = time_steps(run, count, device, traffic if evaluate else None)
-        steps, seconds = steps + count, seconds + wall
-        if evaluate:
-            curve.append(Point(steps, seconds, mean(traffic.received), mean(evaluate())))
-        if steps > warmup:
-            rows.append([1e3 * wall / count, 1e3 * cpu / count, *phases_ms(run)])
-            if seconds > workload.seconds:
-                break
-    step_ms, cpu_ms, *phases = (statistics.median(column) for column in zip(*rows))
+    step_ms, cpu_ms = time_back_to_back(run, workload.warmup(peer), workload.steps(peer), device)
+    phases = phases_ms(run)
     peak = max(over_ranks(memory.peak_mib(device) - before - run.input_mib, device))
     notes = [""] * dist.get_world_size()
     dist.all_gather_object(notes, run.note())
-    loss = mean(run.loss()) if run.loss else None
 
-    if curve:
-        warm = next(point for point in curve if point.step == warmup)
-        received = (curve[-1].bytes - warm.bytes) / (steps - warmup)
-    else:  # in a step of its own, because counting takes time
-        finish(run)
-        time_steps(run, 1, device, traffic)
-        received = mean(traffic.received)
+    # The bytes come from a step of their own, because counting takes time.
+    finish(run)
+    traffic = Traffic()
+    time_steps(run, 1, device, traffic)
+    received = statistics.fmean(over_ranks(traffic.received, device))
     has_memory = workload.measures_memory
     return Result(
         step_ms=step_ms,
@@ -161,9 +121,7 @@ def measure(workload: Workload, peer: Peer, device: torch.device) -> Result:
         cpu_ms=cpu_ms,
         peak_mib=peak if has_memory else None,
         bytes_per_parameter=peak * memory.MIB / run.parameters if has_memory else None,
-        loss=loss,
         phases_ms=phases,
-        curve=curve,
         ramp=run.ramp,
         notes=[f"rank {rank}: {note}" for rank, note in enumerate(notes) if note],
     )

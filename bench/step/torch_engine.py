@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 from . import launcher, timing
-from .table import Result, print_round_trips, print_table
+from .table import ALONE, Result, print_round_trips, print_table
 from .workload import Peer, Workload
 
 IMPORTS = ("torch", "torch._dynamo", "scape")  # torch's optimizers import _dynamo
@@ -48,8 +48,7 @@ def run_rank(workload: Workload, peer: Peer, folder: Path, rank: int) -> None:
     )
     torch.set_num_threads(1)
     torch.manual_seed(rank)
-    if not workload.has_curve:  # then only the time counts
-        warnings.filterwarnings("ignore", "scape: the delay begins")
+    warnings.filterwarnings("ignore", "scape: the delay begins")  # only the time counts
     result = timing.measure(workload, peer, device)
     if rank == 0:
         (folder / "result").write_bytes(pickle.dumps(result))
@@ -78,28 +77,22 @@ def compare(workload: Workload, link: str) -> dict[str, Result]:
     }
 
 
-def choose_device(args: argparse.Namespace) -> str:
-    loopback = args.links == [launcher.LOOPBACK]
-    if args.device == "auto":
-        return "cuda" if loopback and torch.cuda.device_count() >= args.ranks else "cpu"
-    if args.device == "cuda" and not loopback:
+def check_device(args: argparse.Namespace) -> None:
+    if args.device == "cuda" and args.links != [launcher.LOOPBACK]:
         raise ValueError("--links is for CPUs; NCCL chooses its own transport")
     if args.device == "cuda" and torch.cuda.device_count() == 0:
         raise ValueError("--device cuda needs a GPU; torch sees none")
-    return str(args.device)
 
 
 def parse(parser: argparse.ArgumentParser, kind: type[Workload]) -> Workload:
     add, default = parser.add_argument, "(default: %(default)s)"
     add("--peers", nargs="+", type=Peer, help=f"{', '.join(kind.kinds)}; scape:OPTION=VALUE,...")
-    add("--device", choices=["cpu", "cuda", "auto"], default="cpu", help=default)
+    add("--device", choices=["cpu", "cuda"], default="cpu", help=default)
     add("--steps", type=int, help=f"timed steps {default}")
     add("--warmup", type=int, help=f"untimed steps before them {default}")
     add("--rounds", type=int, default=1, help=f"the median counts {default}")
     kind.add_arguments(parser)
-    args, others = (
-        parser.parse_known_args() if kind.passes_options_on else (parser.parse_args(), [])
-    )
+    args = parser.parse_args()
     try:
         if min(args.ranks, args.steps, args.rounds) < 1 or args.warmup < 0:
             raise ValueError(
@@ -110,8 +103,8 @@ def parse(parser: argparse.ArgumentParser, kind: type[Workload]) -> Workload:
                 raise ValueError(f"this workload's peers are {', '.join(kind.kinds)}: {peer.name}")
             if peer.name != peer.kind and not peer.is_scape:
                 raise ValueError(f"only scape takes options: {peer.name}")
-        args.device = choose_device(args)
-        return kind(args, others)
+        check_device(args)
+        return kind(args)
     except ValueError as error:
         parser.error(str(error))
 
@@ -119,15 +112,15 @@ def parse(parser: argparse.ArgumentParser, kind: type[Workload]) -> Workload:
 def main(parser: argparse.ArgumentParser, kind: type[Workload]) -> None:
     workload = parse(parser, kind)
     args = workload.args
+    dense = [name for name in kind.kinds if name != ALONE and not Peer(name).is_scape]
+    by_link = {}
     with tempfile.TemporaryDirectory() as folder:
-        for title in workload.variants(Path(folder)):
-            by_link = {}
-            for link in args.links:
-                where = "NCCL" if args.device == "cuda" else link
-                if args.device == "cuda" and torch.cuda.device_count() < args.ranks:
-                    where += " over sockets on shared GPUs"
-                print(f"\n== {where}, {args.ranks} ranks, {title}", flush=True)
-                results = by_link[link] = compare(workload, link)
-                print_table(results, workload.baselines())
-                workload.save(link, results)
-            print_round_trips(by_link)
+        workload.folder = Path(folder)
+        for link in args.links:
+            where = "NCCL" if args.device == "cuda" else link
+            if args.device == "cuda" and torch.cuda.device_count() < args.ranks:
+                where += " over sockets on shared GPUs"
+            print(f"\n== {where}, {args.ranks} ranks, {workload.title()}", flush=True)
+            by_link[link] = compare(workload, link)
+            print_table(by_link[link], dense)
+    print_round_trips(by_link)

@@ -5,9 +5,8 @@ from __future__ import annotations
 
 import argparse
 import ast
-import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,7 +15,7 @@ from typing import Any
 import torch
 from scape._core import recipes
 
-from .table import ALONE, Ramp, Result
+from .table import Ramp
 
 
 class Peer:
@@ -45,8 +44,6 @@ class Run:
     step: Callable[[], object]  # is timed
     parameters: int
     optimizer: torch.optim.Optimizer | None = None
-    prepare: Callable[[], object] = lambda: None  # before each interval, and not timed
-    loss: Callable[[], float] | None = None
     note: Callable[[], str] = lambda: ""  # after the last step, for below the table
     input_mib: float = 0  # memory that is not the training's
     ramp: Ramp | None = None  # if the workload has timed it
@@ -57,15 +54,11 @@ class Workload(ABC):
 
     kinds: Sequence[str]  # of the peers that it has
     imports: Sequence[str] = ()  # slow ones, besides torch and scape
-    passes_options_on = False  # takes the options that the parser does not know
     pins_ranks = True  # to one core each
-    interval = 1  # steps that run back to back between two readings of the clock
-    back_to_back = False  # in place of intervals: no barrier or pause between any two steps
     measures_memory = True
-    has_curve = False  # the loss is evaluated after every interval
-    seconds = math.inf  # a run stops after the interval that exceeds them
+    folder: Path  # temporary, and shared by the ranks
 
-    def __init__(self, args: argparse.Namespace, other_options: list[str]) -> None:
+    def __init__(self, args: argparse.Namespace) -> None:
         """Raises ValueError for invalid arguments."""
         self.args = args
 
@@ -78,11 +71,7 @@ class Workload(ABC):
     def default_peers(self) -> Sequence[str]: ...
 
     @abstractmethod
-    def variants(self, folder: Path) -> Iterator[str]:
-        """Sets itself up for one table after the other, and yields their titles.
-
-        The ranks can read `folder`, which is temporary.
-        """
+    def title(self) -> str: ...
 
     @abstractmethod
     def start(self, peer: Peer, device: torch.device) -> Run:
@@ -93,11 +82,3 @@ class Workload(ABC):
 
     def steps(self, peer: Peer) -> int:
         return int(self.args.steps)
-
-    def baselines(self) -> Mapping[str, Sequence[str]]:
-        """The groups of peers that speed-ups refer to."""
-        dense = [kind for kind in self.kinds if kind != ALONE and not Peer(kind).is_scape]
-        return {"best dense": dense}
-
-    def save(self, link: str, results: Mapping[str, Result]) -> None:  # noqa: B027 - optional
-        """After each table."""

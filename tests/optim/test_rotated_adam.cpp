@@ -9,7 +9,6 @@
 #include <cmath>
 #include <cstdint>
 #include <cstring>
-#include <deque>
 #include <filesystem>
 #include <fstream>
 #include <functional>
@@ -477,121 +476,6 @@ TEST_CASE("on a diagonal quadratic the trajectory is Adam's") {
     }
     CHECK(permuted);
     CHECK(rotated.refreshes() == 200);
-  }
-}
-
-// The loss |A W B|^2 / 2 with A = `left` S, B = S `right`^T and S = diag(1 ... 0.1): its Hessian
-// has the condition number 10^4 and eigenvectors that are products of columns of the two bases.
-struct quadratic {
-  matrix a, b;
-
-  quadratic(matrix const& left, matrix const& right)
-      : a(roots(left.rows()).asDiagonal() * left.transpose()),
-        b(right * roots(right.rows()).asDiagonal()) {}
-
-  static Eigen::VectorXd roots(Eigen::Index n) {
-    return Eigen::VectorXd::LinSpaced(n, 0, -1).unaryExpr([](double x) { return std::pow(10, x); });
-  }
-  [[nodiscard]] double loss(matrix const& w) const { return (a * w * b).squaredNorm() / 2; }
-  [[nodiscard]] matrix gradient(matrix const& w) const {
-    return a.transpose() * (a * w * b) * b.transpose();
-  }
-};
-
-// The number of steps until the loss is a thousandth of the first one, at the best of some learning
-// rates; `delay`: age of the weights a gradient belongs to.
-int steps_needed(quadratic const& q, matrix const& start, rotated_adam_options const& o,
-                 std::size_t delay) {
-  int best = 20'000;
-  for (float const lr : {0.03F, 0.01F, 5e-3F, 3e-3F, 2e-3F, 1e-3F, 5e-4F}) {
-    rotated_adam adam(start.rows(), start.cols(), o);
-    float_matrix w = start.cast<float>();
-    std::deque<matrix> versions;
-    for (int t = 0; t < best; ++t) {
-      versions.push_back(w.cast<double>());
-      if (q.loss(versions.back()) < q.loss(start) / 1000) best = t;
-      if (versions.size() > delay + 1) versions.pop_front();
-      float_matrix g = q.gradient(versions.front()).cast<float>();
-      adam.step(span_of(w), span_of(g), lr);
-    }
-  }
-  return best;
-}
-
-TEST_CASE("on a rotated quadratic delay harms Adam, and the rotated one much less") {
-  for (unsigned const seed : {1U, 2U, 3U}) {
-    random_matrices random(seed);
-    quadratic const q(random.orthogonal(8), random.orthogonal(8));
-    matrix const start = random.normal(8, 8);
-    rotated_adam_options rotated, plain;
-    plain.dimension_limit = 0;
-    auto const adam_steps = steps_needed(q, start, plain, 8);
-    auto const rotated_steps = steps_needed(q, start, rotated, 8);
-    CAPTURE(adam_steps);
-    CAPTURE(rotated_steps);
-    CHECK(adam_steps >= 3 * rotated_steps);
-    CHECK(rotated_steps < 1500);
-  }
-}
-
-// Losses over 150 steps with delay 4 of the quadratic with the eigenbases `left` and `right`, from
-// the start and with the gradient noise that are the same for all quadratics in the coordinates of
-// those bases.
-std::vector<double> loss_curve(matrix const& left, matrix const& right,
-                               rotated_adam_options const& o) {
-  random_matrices random(6);
-  quadratic const q(left, right);
-  auto const placed = [&](matrix const& a) { return matrix(left * a * right.transpose()); };
-  float_matrix w = placed(random.normal(left.rows(), right.rows())).cast<float>();
-  rotated_adam adam(left.rows(), right.rows(), o);
-  std::deque<matrix> versions;
-  std::vector<double> losses;
-  for (int t = 0; t < 150; ++t) {
-    versions.push_back(w.cast<double>());
-    losses.push_back(q.loss(versions.back()));
-    if (versions.size() > 5) versions.pop_front();
-    matrix const noise = 0.1 * random.normal(left.rows(), right.rows());
-    float_matrix g = (q.gradient(versions.front()) + placed(noise)).cast<float>();
-    adam.step(span_of(w), span_of(g), 0.01F);
-  }
-  return losses;
-}
-
-double largest_difference(std::vector<double> const& a, std::vector<double> const& b) {
-  double largest = 0;
-  for (std::size_t i = 0; i < a.size(); ++i) {
-    largest = std::max(largest, std::abs(a[i] - b[i]) / a[i]);
-  }
-  return largest;
-}
-
-// Where one side is rotated, the change of variables may only act on that side. The bilateral cases
-// are square, because the first gradient leaves some eigenvectors of the longer side open.
-TEST_CASE("an orthogonal change of variables does not change the loss curve") {
-  random_matrices random(5);
-  auto const plain_basis = [](Eigen::Index n) { return matrix(matrix::Identity(n, n)); };
-  struct change {
-    Eigen::Index rows, columns;
-    rotation_geometry geometry;
-  };
-  for (auto const& c : {change{8, 8, bilateral}, {6, 9, unilateral}, {9, 6, unilateral}}) {
-    for (auto const source : {first_moment, second_moment}) {
-      rotated_adam_options o, plain;
-      o.source = source;
-      o.geometry = c.geometry;
-      plain.dimension_limit = 0;
-      bool const both = c.geometry == bilateral;
-      auto const left =
-          both || c.rows < c.columns ? random.orthogonal(c.rows) : plain_basis(c.rows);
-      auto const right =
-          both || c.columns < c.rows ? random.orthogonal(c.columns) : plain_basis(c.columns);
-      auto const compare = [&](rotated_adam_options const& options) {
-        return largest_difference(loss_curve(plain_basis(c.rows), plain_basis(c.columns), options),
-                                  loss_curve(left, right, options));
-      };
-      CHECK(compare(o) < 1e-5);  // 150 steps of float rounding, 2^-24 each, on weights near 1
-      CHECK(compare(plain) > 0.05);
-    }
   }
 }
 

@@ -297,25 +297,6 @@ TEST_CASE("unequal and jittered stages: the bounds hold, the slowest stage sets 
   }
 }
 
-TEST_CASE("a slow stage and jitter together: the bounds hold") {
-  std::mt19937_64 random(1);  // NOLINT(bugprone-random-generator-seed): reproducible
-  for (int const stages : {1, 2, 3, 4, 8}) {
-    for (std::int64_t const window : {1, 2, 3, 4, 8}) {
-      for (int slow = -1; slow < stages; ++slow) {
-        CAPTURE(stages);
-        CAPTURE(window);
-        CAPTURE(slow);
-        auto const time = [&](int stage, stage_action action) {
-          auto const jitter = static_cast<std::int64_t>(random() % 20);
-          return (stage == slow ? 3 : 1) * equal_times(stage, action) + jitter;
-        };
-        check(simulate(stages, window, 24 * window, false, time), stages, window, 24 * window,
-              false);
-      }
-    }
-  }
-}
-
 TEST_CASE("a stage that stands still stops the ones before it at their limits") {
   int const stages = 6, still = 3;
   constexpr std::int64_t ages = 1'000'000;

@@ -32,7 +32,7 @@ class Summary(NamedTuple):
     facts: dict[str, Any]
     sections: list[str] | None  # the record's section names, or None if they need not match
     checksum: int  # This CRC-32 of the layout and the masks must be equal on all nodes.
-    # All nodes have the same layouts, so only the first node's summaries have them.
+    # All nodes have the same layouts, so only one summary per position in a node has one.
     layout: Layout | None
 
     @classmethod

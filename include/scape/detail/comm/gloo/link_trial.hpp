@@ -93,8 +93,8 @@ class gloo_trial {
  private:
   using seconds = std::chrono::duration<double>;
   using plans = std::array<link_plan, 2>;  //!< They are for short links, and for long ones.
-  static inline plans last_plans_;         //!< This process's last trials have found them.
-  static inline std::mutex plans_mutex_;
+  static inline plans last_plans;          //!< This process's last trials have found them.
+  static inline std::mutex plans_mutex;
 
   gloo_trial(caller who, std::unique_ptr<gloo_engine> first, gloo_options const& options)
       : who_(who),
@@ -118,8 +118,8 @@ class gloo_trial {
            .affordable = (free_descriptors(others + 2 * most_connections) - others) / 2,
            .asked = options.connections};
     {
-      std::lock_guard const lock(plans_mutex_);
-      mine.known = last_plans_;
+      std::lock_guard const lock(plans_mutex);
+      mine.known = last_plans;
     }
     auto const all = gather_over(*engine_, mine);
     for (int r = 0; auto const& each : all) {
@@ -187,8 +187,8 @@ class gloo_trial {
     auto const plan = link_.measure(
         count_, [&](std::int64_t bytes) { return time(bytes); },
         [&](link_plan const& next) { return use(next.connections); });
-    std::lock_guard const lock(plans_mutex_);
-    last_plans_[has_long_links() ? 1 : 0] = plan;
+    std::lock_guard const lock(plans_mutex);
+    last_plans[has_long_links() ? 1 : 0] = plan;
   }
   [[nodiscard]] double time(std::int64_t bytes) {
     std::vector<std::int64_t> counts(at(who_.size));

@@ -107,9 +107,9 @@ enum class address_scope { loopback, private_network, internet };
     return {};
   return concat({"the link to the public address ", end, " has a round trip of ",
                  std::chrono::round<std::chrono::milliseconds>(round_trip).count(),
-                 " ms, so the weights would cross the internet unencrypted. Use the addresses of a "
-                 "VPN, or export SCAPE_TRUSTED_NETWORK=1 on all hosts if nobody else can read this "
-                 "network"});
+                 " ms, so the weights would cross the internet unencrypted. ",
+                 "Use the addresses of a VPN, or export SCAPE_TRUSTED_NETWORK=1 on all hosts ",
+                 "if nobody else can read this network"});
 }
 
 //! Returns whether `name` is a machine's name, by which other machines may know it too. The names

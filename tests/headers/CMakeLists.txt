@@ -10,7 +10,7 @@ list(REMOVE_ITEM headers scape/context/cuda.hpp scape/comm/nccl.hpp scape/comm/m
      scape/optim/rotated_adam.hpp)  # needs Eigen; test_rotated_adam.cpp includes it first
 
 set(all "")
-set(sources all.cpp main.cpp)
+set(sources main.cpp)
 foreach(header IN LISTS headers)
   string(APPEND all "#include <${header}>\n")
   if(SCAPE_TEST_ALL)
@@ -20,11 +20,16 @@ foreach(header IN LISTS headers)
   endif()
 endforeach()
 file(CONFIGURE OUTPUT all.cpp CONTENT "${all}")
-file(CONFIGURE OUTPUT main.cpp CONTENT "${all}int main() {}\n")
+file(CONFIGURE OUTPUT main.cpp CONTENT "int main() {}\n")
 list(TRANSFORM sources PREPEND ${CMAKE_CURRENT_BINARY_DIR}/)
+add_library(all_headers OBJECT ${CMAKE_CURRENT_BINARY_DIR}/all.cpp)
 add_executable(headers ${sources})
-target_link_libraries(headers PRIVATE scape_development)
-target_compile_options(headers PRIVATE -Werror -O0)
+foreach(target all_headers headers)
+  target_link_libraries(${target} PRIVATE scape_development)
+  target_compile_options(${target} PRIVATE -Werror -O0)
+endforeach()
+# The headers compile once, and their object file is linked twice.
+target_link_libraries(headers PRIVATE all_headers $<TARGET_OBJECTS:all_headers>)
 add_test(NAME headers.link_twice COMMAND headers)
 
 add_test(NAME headers.macros

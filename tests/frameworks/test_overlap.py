@@ -175,7 +175,7 @@ class ReadsGradients(transformers.TrainerCallback):
 def test_refusals_under_trainer(tmp_path):
     args, callbacks = training_arguments(tmp_path), [ReadsGradients()]
     trainer = Trainer(Regression(), args, train_dataset=rows(), callbacks=callbacks, scape=DENSE)
-    with raises("on_pre_optimizer_step uses the gradient of 'layers.0.weight'"):
+    with raises("on_pre_optimizer_step uses grad"):
         trainer.train()
     trainer.remove_callback(ReadsGradients)
     with raises(".*cannot be dropped"):
@@ -199,7 +199,7 @@ class Zeroes(lightning.Callback):
 
 @on_ranks(2)
 def test_manual_optimization_and_refusals_under_lightning(tmp_path):
-    with raises("on_before_optimizer_step .*uses the gradient of 'model.layers.0.weight'"):
+    with raises("on_before_optimizer_step .*uses grad"):
         fit(tmp_path, DENSE, LogsNorms())
     with raises("setting grad to None came between"):
         fit(tmp_path, DENSE, Module(), callbacks=Zeroes(), enable_checkpointing=False)

@@ -80,6 +80,7 @@ from ._step.repeat import Overflows as Overflows
 from ._step.sketch import Sketch
 from ._watch import local_clipping as local_clipping
 from ._watch.gradient_watch import GradientWatch as GradientWatch
+from ._watch.torch_guards import in_callback as in_callback
 from .optimizer import SparseOptimizer
 
 _LOGGED = (
@@ -238,12 +239,6 @@ def note_skip_by_norm(optimizer: SparseOptimizer) -> None:
 def stop_taking_gradients(optimizer: SparseOptimizer) -> None:
     """Removes the hooks of overlap_backward for good."""
     displace_others(None, (p.tensor for p in optimizer._training.parameters))
-
-
-def synced_name(optimizer: SparseOptimizer, tensor: torch.Tensor) -> str | None:
-    """The name of a parameter whose gradient the optimizer sends, or None for any other tensor."""
-    synced = (p for each in optimizer._replica.parameter_sets for p in each.parameters)
-    return next((p.name for p in synced if p.tensor is tensor), None)
 
 
 class NormEstimate:

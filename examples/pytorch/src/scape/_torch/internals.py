@@ -35,7 +35,6 @@ foreach_copy_ = torch._foreach_copy_
 foreach_div_ = torch._foreach_div_
 foreach_neg = torch._foreach_neg
 foreach_norm = torch._foreach_norm
-disable_torch_function = torch._C.DisableTorchFunction
 # The function that a torch.save() pickle calls to rebuild a tensor.
 TENSOR_UNPICKLER = "_rebuild_tensor_v2"
 # These are the classes and functions, by module, that the pickle of DCP's metadata calls.

@@ -11,7 +11,9 @@ import functools
 import inspect
 import sys
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Protocol
 
 import torch
@@ -21,14 +23,15 @@ from .._torch.internals import current_graph_task
 from .._torch.patches import Patch, never_compile, replace, wrap
 from . import loss_scale
 
-# Accesses to `grad` from these packages are not refused. They read it routinely, and scape's
-# integrations provide what they need.
+# Accesses to `grad` from these packages are not refused outside a callback. They read it routinely,
+# and scape's integrations provide what they need.
 _LIBRARIES = {
     *("scape", "torch", "torchtitan", "megatron"),
     *("accelerate", "lightning", "pytorch_lightning", "transformers"),
 }
 # The exceptions: these functions of torch's are there to change gradients.
 _CHANGE_GRADIENTS = {"clip_grad_norm_", "clip_grad_value_", "zero_grad"}
+_callback = ContextVar("callback", default="")
 
 
 class GradientConsumer(Protocol):
@@ -156,6 +159,17 @@ def watch_grad(kind: type[torch.Tensor]) -> None:
     replace(Patch.GRAD, _WatchedGrad(read, assign, assign, grad.__doc__), subclass=kind)
 
 
+@contextmanager
+def in_callback(name: str) -> Iterator[None]:
+    """Surrounds a framework's call of the script's code. A library that reads a freed gradient
+    there does so for the script, and is refused too."""
+    token = _callback.set(name)
+    try:
+        yield
+    finally:
+        _callback.reset(token)
+
+
 def _expect_kept(key: int) -> None:
     """Raises RuntimeError if scape has taken this tensor's gradient, and the code that accesses
     `grad` would miss it."""
@@ -164,12 +178,15 @@ def _expect_kept(key: int) -> None:
     frame = sys._getframe(2)
     # A frame without a module name belongs to code that torch has generated.
     package = frame.f_globals.get("__name__", "torch").partition(".")[0]
-    # Before Python 3.12, a list comprehension has a frame of its own.
-    callers = (each.f_code.co_name for each in (frame, frame.f_back) if each is not None)
-    function = next((name for name in callers if name in _CHANGE_GRADIENTS), None)
-    if package not in _LIBRARIES or (package == "torch" and function):
-        raise RuntimeError(
-            f"scape: {function or 'the script'} uses grad, which overlap_backward has sent and "
-            "freed during the backward pass. Clip with max_grad_norm, read or change gradients in "
-            "p.register_hook, or leave overlap_backward off"
-        )
+    function = frame.f_code.co_name
+    if package == "torch" and function in _CHANGE_GRADIENTS:
+        user = function
+    elif package != "scape" and (_callback.get() or package not in _LIBRARIES):
+        user = _callback.get() or "the script"
+    else:
+        return
+    raise RuntimeError(
+        f"scape: {user} uses grad, which overlap_backward has sent and freed during the backward "
+        "pass. Clip with max_grad_norm or the framework's setting, read or change gradients in "
+        "p.register_hook, or leave overlap_backward off"
+    )

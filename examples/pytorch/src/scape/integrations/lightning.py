@@ -25,7 +25,6 @@ from ..options import Options
 from ._shared.clipping import DeferredClipping
 from ._shared.conversion import Conversion, follow_run_length, repoint, share_loss_scale
 from ._shared.device_waits import warn_of_device_wait
-from ._shared.freed_gradients import allowing_gradients, refusing_gradients
 from ._shared.lightning_checkpoints import CheckpointingStrategy, unwrapped
 
 __all__ = ["ScapeStrategy"]
@@ -190,8 +189,8 @@ class ScapeStrategy(CheckpointingStrategy):
         )
 
     def _after_closure(self, *args: Any, **kwargs: Any) -> None:
-        plugin, hooks = self.precision_plugin, "on_before_optimizer_step or a clipping hook"
-        with refusing_gradients(self._clippings, hooks):
+        plugin = self.precision_plugin
+        with _frameworks.in_callback("on_before_optimizer_step or a clipping hook"):
             type(plugin)._after_closure(plugin, *args, **kwargs)
 
     @contextmanager
@@ -210,7 +209,7 @@ class ScapeStrategy(CheckpointingStrategy):
 
     def _after_backward(self, *args: Any, **kwargs: Any) -> Any:
         plugin = self.precision_plugin
-        with refusing_gradients(self._clippings, "on_after_backward"):
+        with _frameworks.in_callback("on_after_backward"):
             return type(plugin).post_backward(plugin, *args, **kwargs)
 
     @property
@@ -226,14 +225,12 @@ class ScapeStrategy(CheckpointingStrategy):
     ) -> None:
         if clip_val > 0:
             _expect_norm(gradient_clip_algorithm)
-            with allowing_gradients():
-                self._clippings[unwrapped(optimizer)].request(clip_val)
+            self._clippings[unwrapped(optimizer)].request(clip_val)
 
     def gradient_norm(self, optimizer: Any) -> torch.Tensor:
         """Returns the norm of the ranks' mean gradient before clipping, estimated with a standard
         error of 3 %. Every rank calls it, in `on_before_optimizer_step`."""
-        with allowing_gradients():
-            return self._clippings[unwrapped(optimizer)].norm()
+        return self._clippings[unwrapped(optimizer)].norm()
 
     def optimizer_step(
         self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any

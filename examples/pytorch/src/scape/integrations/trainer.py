@@ -18,24 +18,19 @@ from .._frameworks import rank_files, restore_rank_local, warn_of_rank_0
 from ..options import Options
 from ._shared.conversion import Conversion, repoint
 from ._shared.device_waits import is_frequent, warn_of_device_wait
-from ._shared.freed_gradients import refusing_gradients
 from ._shared.prepared_optimizer import PreparedOptimizer
 from .accelerate import Accelerator, refuse_parallelism
 
 __all__ = ["Trainer"]
 
-EVENTS_WITH_GRADIENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
-
 
 class GuardedCallbacks(CallbackHandler):  # type: ignore[misc]
     def call_event(self, event: str, args: Any, state: Any, *others: Any, **more: Any) -> Any:
-        sparse = getattr(self.optimizer, "optimizer", None)
         # The last step's callbacks may edit the weights, so they get the final ones.
         is_last = event == "on_optimizer_step" and state.global_step + 1 >= state.max_steps
         if is_last and isinstance(self.optimizer, PreparedOptimizer):
             _frameworks.deliver_at_end(self.optimizer.optimizer)
-        optimizers = [sparse] if event in EVENTS_WITH_GRADIENTS else []
-        with refusing_gradients(optimizers, f"a callback's {event}"):
+        with _frameworks.in_callback(f"a callback's {event}"):
             return super().call_event(event, args, state, *others, **more)
 
 

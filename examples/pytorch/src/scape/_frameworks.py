@@ -1,14 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
 """The optimizer's internal interface for the framework integrations.
 
-Integrations import only this module, public modules and their own `_shared`. Imports of the form `x
-as x` are re-exported for them.
+Integrations import only this module, public modules and their own `_shared`. They reach the
+optimizer's parts through training_of(), replica_of() and checkpointer_of(). The other functions are
+what several integrations do alike. Imports of the form `x as x` are re-exported for them.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import Any
 
@@ -16,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from ._comm import plain as plain
-from ._comm import standalone
+from ._comm import standalone as standalone
 from ._comm.collectives import maximum_over as maximum_over
 from ._comm.collectives import objects_of as objects_of
 from ._comm.consistency import expect_agreement as expect_agreement
@@ -32,6 +33,7 @@ from ._comm.host import guarded_store as guarded_store
 from ._comm.host import trust as trust
 from ._comm.lifeline import Lifeline as Lifeline
 from ._comm.lifeline import PeerError as PeerError
+from ._comm.notices import log as log
 from ._comm.script_collectives import guard_script_collectives as guard_script_collectives
 from ._comm.standalone import connect as connect
 from ._comm.topology import check_request as check_request
@@ -48,16 +50,19 @@ from ._model.selection import Entry as Entry
 from ._model.selection import entries_of as entries_of
 from ._model.selection import patterns_of as patterns_of
 from ._optimizer import delivery
+from ._optimizer.checkpointer import Checkpointer
 from ._optimizer.join import can_catch_up as can_catch_up
 from ._optimizer.parameter_change import train_new_parameters
 from ._optimizer.regrouper import Regrouping
+from ._optimizer.training import Training
 from ._regroup.leader_settings import set_options as set_options
 from ._regroup.roster import NobodyStaysError as NobodyStaysError
 from ._regroup.script import ScriptRoute as ScriptRoute
 from ._regroup.script import ScriptTransfer as ScriptTransfer
-from ._state import adamw, replica_keys
+from ._state import adamw as adamw
 from ._state import local as local_state
 from ._state import rank_files as rank_files
+from ._state import replica_keys
 from ._state.adamw import MOMENTS as MOMENTS
 from ._state.dcp import Template as Template
 from ._state.dcp import stored_entries as stored_entries
@@ -73,10 +78,10 @@ from ._state.local import own_tensors as own_tensors
 from ._state.local import warn_of_rank_0 as warn_of_rank_0
 from ._state.replica_keys import ranks_to_load as ranks_to_load
 from ._state.replica_keys import replicas_in as replicas_in
-from ._step import repeat
+from ._step import repeat as repeat
 from ._step.backward import displace_others
 from ._step.health import Health
-from ._step.repeat import Overflows as Overflows
+from ._step.replica import Replica
 from ._step.sketch import Sketch
 from ._watch import local_clipping as local_clipping
 from ._watch.gradient_watch import GradientWatch as GradientWatch
@@ -88,24 +93,27 @@ _LOGGED = (
     *("bytes", "density"),
 )
 
+
+def training_of(optimizer: SparseOptimizer) -> Training:
+    return optimizer._training
+
+
+def replica_of(optimizer: SparseOptimizer) -> Replica:
+    """A regroup, a load or a new parameter replaces the result, so do not keep it."""
+    return optimizer._replica
+
+
+def checkpointer_of(optimizer: SparseOptimizer) -> Checkpointer:
+    return optimizer._checkpointer
+
+
 # The step
-
-
-def in_step(optimizer: SparseOptimizer) -> bool:
-    """Whether gradients have been taken that the next step is to apply."""
-    return optimizer._replica.in_step
 
 
 def skipped(optimizer: SparseOptimizer) -> torch.Tensor:
     """Whether the last step was skipped, as a bool on the weights' device. Does not wait. After a
     delayed step it is the flag of the step before."""
     return optimizer._replica.skipped()
-
-
-def steps_taken(optimizer: SparseOptimizer) -> int:
-    """Returns the largest per-parameter step count. Waits for the device."""
-    optimizer._replica.join()
-    return int(optimizer._replica.parameter_sets[0].engine.steps.max())
 
 
 def describe_settings(optimizer: SparseOptimizer) -> str:
@@ -121,11 +129,6 @@ def metrics(optimizer: SparseOptimizer) -> dict[str, float]:
     return {f"scape/{key}": float(report[key]) for key in _LOGGED}
 
 
-def is_lossless(optimizer: SparseOptimizer) -> bool:
-    """Whether a step sends the whole gradient, unquantized."""
-    return optimizer._training.is_lossless()
-
-
 def warn(optimizer: SparseOptimizer, text: str) -> None:
     """Warns once per optimizer and text."""
     optimizer._replica.audit.warn(text)
@@ -137,16 +140,6 @@ def warn(optimizer: SparseOptimizer, text: str) -> None:
 def has_delay(optimizer: SparseOptimizer) -> bool:
     """Whether the optimizer was made with `delay=1`, even if the delay has not begun yet."""
     return optimizer._replica.delay is not None
-
-
-def delays(optimizer: SparseOptimizer) -> bool:
-    """Whether the step that has begun, or else the next one, is delayed."""
-    return optimizer._replica.delays()
-
-
-def has_norm(optimizer: SparseOptimizer) -> bool:
-    """Whether gradient_norm() describes a step. With a delay, it does not before the first."""
-    return optimizer._replica.has_norm
 
 
 def is_divided(optimizer: SparseOptimizer) -> bool:
@@ -195,7 +188,7 @@ def deliver_at_end(optimizer: SparseOptimizer, keeps_weights: bool = False) -> N
     """Collective. Applies the pending delayed update at the end of training, or drops it if the run
     `keeps_weights` that it has evaluated or saved. If training stopped between micro-batches, that
     is impossible, and this function warns instead."""
-    if in_flight(optimizer) and in_step(optimizer):
+    if in_flight(optimizer) and optimizer._replica.in_step:
         warn(optimizer, "training ended within a step, so the weights lack the delayed step before")
     else:
         delivery.deliver(optimizer._training, keeps_weights)
@@ -205,7 +198,7 @@ def deliver_after_load(optimizer: SparseOptimizer) -> None:
     """Collective. Applies a checkpoint's pending update, unless the next step is delayed, because
     an undelayed step needs gradients at up-to-date weights. Call it once both the model and the
     optimizer are loaded."""
-    if not delays(optimizer):
+    if not optimizer._replica.delays():
         optimizer.deliver()
 
 
@@ -217,23 +210,12 @@ def reading_gradients(kind: type[SparseOptimizer], attribute: str) -> type[Spars
     return type(kind.__name__, (kind,), {"_gradient_name": attribute})
 
 
-def add_gradient(optimizer: SparseOptimizer, parameter: torch.Tensor) -> None:
-    """Hands over a parameter's gradient once it is fully accumulated for this step. The optimizer
-    must use overlap_backward, and its class must come from reading_gradients()."""
-    optimizer._training.add_gradient(parameter)
-
-
 def close_gradients(optimizer: SparseOptimizer, parameters: Iterable[torch.Tensor]) -> None:
     """Declares that these parameters get no more gradients in this step, so that overlap_backward
     can send their buckets."""
     queue = optimizer._replica.queue
     if queue is not None and queue.in_step:
         queue.close([queue.places[id(p)] for p in parameters])
-
-
-def note_skip_by_norm(optimizer: SparseOptimizer) -> None:
-    """Tells the optimizer that the script has read its norm, and then discarded the gradients."""
-    optimizer._training.norm_reads.note_skip()
 
 
 def stop_taking_gradients(optimizer: SparseOptimizer) -> None:
@@ -254,7 +236,8 @@ class NormEstimate:
             alive = weakref.ref(optimizer)
 
             def observe(parameters: Any, batch: Any) -> None:
-                if (owner := alive()) is not None and not (delays(owner) and has_norm(owner)):
+                replica = None if (owner := alive()) is None else owner._replica
+                if replica is not None and not (replica.delays() and replica.has_norm):
                     sketch.add_batch(parameters, batch)
 
             self._observe = observe
@@ -291,15 +274,6 @@ def replica_ranks(optimizer: SparseOptimizer) -> tuple[int, ...]:
     return ranks_of(optimizer._replica.replicas.group)
 
 
-def device_of(optimizer: SparseOptimizer) -> torch.device:
-    return optimizer._training.device
-
-
-def carrier_of(optimizer: SparseOptimizer) -> torch.device:
-    """The device in whose memory the sparse messages travel: a GPU for NCCL, or else the host."""
-    return optimizer._replica.replicas.carrier
-
-
 def overlaps_masks(optimizer: SparseOptimizer) -> bool:
     """The argument `overlap_masks`, with its default resolved."""
     return optimizer._replica.overlap_masks
@@ -308,11 +282,6 @@ def overlaps_masks(optimizer: SparseOptimizer) -> bool:
 def set_timeout(optimizer: SparseOptimizer, timeout: timedelta) -> None:
     """Sets the timeout of the groups that overlap_backward, delay and regroup have made."""
     optimizer._replica.set_timeout(timeout)
-
-
-def close_group(group: dist.ProcessGroup | None) -> None:
-    """Closes `group`, so that its pending waits and the next step raise PeerError on all ranks."""
-    standalone.close(group)
 
 
 # Changes of ranks
@@ -384,26 +353,9 @@ def stepped_by(optimizer: SparseOptimizer) -> list[SparseOptimizer]:
     return [optimizer, *optimizer._followers]
 
 
-def run_of(optimizer: SparseOptimizer) -> int:
-    """Returns the id of the current run, which changes when the optimizer loads a state."""
-    return optimizer._training.lineage.run
-
-
-def updates(optimizer: SparseOptimizer) -> int:
-    """Returns the number of steps taken or skipped, including those the script has yet to
-    replay."""
-    return optimizer._replica.calls
-
-
-def overflows(optimizer: SparseOptimizer) -> Overflows:
-    """Returns whether the last step reported an overflow to the loss scaler, and whether the next
-    must. Waits for the device. No delayed step may be in flight."""
-    return repeat.overflows(optimizer._replica)
-
-
-def repeat_from(optimizer: SparseOptimizer, step: int, flags: Overflows) -> None:
-    """Rewinds calls() to `step`, so that the script replays steps. Until calls() reaches updates()
-    again, step() does not update the weights."""
+def repeat_from(optimizer: SparseOptimizer, step: int, flags: repeat.Overflows) -> None:
+    """Rewinds calls() to `step`, so that the script replays steps. Until it has caught up,
+    step() does not update the weights."""
     for each in stepped_by(optimizer):
         repeat.repeat_from(each._replica, step, flags)
 
@@ -411,37 +363,12 @@ def repeat_from(optimizer: SparseOptimizer, step: int, flags: Overflows) -> None
 # Rank-local tensors
 
 
-def model_of(optimizer: SparseOptimizer) -> torch.nn.Module | None:
-    """Returns the `model` that was passed to the optimizer's constructor."""
-    return optimizer._training.rank_local.model
-
-
 def rank_local_tensors(optimizer: SparseOptimizer) -> local_state.Tensors:
     """The rank-local tensors that the optimizer's state holds, by name."""
     return local_state.saved_tensors(optimizer._replica.local)
 
 
-def warn_of_rank_local_shapes(optimizer: SparseOptimizer) -> None:
-    """Collective. Warns if rank-local tensors differ in shape between ranks, because frameworks
-    load rank 0's model on all ranks."""
-    optimizer._replica.audit.check_rank_local_shapes(rank_local_tensors(optimizer))
-
-
-def stop_broadcasting_buffers(optimizer: SparseOptimizer) -> bool:
-    """Switches to broadcast_buffers=False. Returns whether broadcasting was on and the model has
-    buffers."""
-    rank_local = optimizer._training.rank_local
-    if rank_local.model is None or rank_local.all_buffers:
-        return False
-    rank_local.all_buffers = True
-    return next(rank_local.model.buffers(), None) is not None
-
-
 # Checkpoints
-
-
-def parameter_names(optimizer: SparseOptimizer) -> list[str]:
-    return [p.name for p in optimizer._training.parameters]
 
 
 def replica_key(optimizer: SparseOptimizer) -> replica_keys.ReplicaKey:
@@ -449,40 +376,6 @@ def replica_key(optimizer: SparseOptimizer) -> replica_keys.ReplicaKey:
     return replica_keys.this_replica(optimizer._replica)
 
 
-def saved_residual_bytes(optimizer: SparseOptimizer) -> int:
-    """The rough size of all replicas' residuals in a consolidated state."""
-    copies = 1 if optimizer._training.options.save_mean_residual else len(replica_ranks(optimizer))
-    return copies * optimizer.memory()["residual"]
-
-
 def gathered_parts(optimizer: SparseOptimizer) -> dict[str, Any] | None:
     """Collective. Gathers all replicas' state for this model partition on replica 0."""
     return optimizer._checkpointer.gathered_parts(0)
-
-
-def expect_saveable(optimizer: SparseOptimizer) -> None:
-    """Raises what state_dict() would on this rank, without copying the state."""
-    optimizer._checkpointer.expect_saveable()
-
-
-def expect_consolidation(optimizer: SparseOptimizer, to: int) -> None:
-    """Raises what consolidate_state_dict() would on this rank."""
-    optimizer._checkpointer.expect_consolidation(to)
-
-
-def adamw_entries(optimizer: SparseOptimizer) -> adamw.Entries:
-    """Collective. Exports each parameter's state in the format of torch.optim.AdamW."""
-    return adamw.export_state(optimizer._replica)
-
-
-def master_weights(optimizer: SparseOptimizer) -> dict[torch.Tensor, torch.Tensor]:
-    """Collective. The master weights of the plain 16-bit parameters, in float32 on the CPU."""
-    return adamw.master_weights(optimizer._replica)
-
-
-def set_master_weights(
-    optimizer: SparseOptimizer, weights: Mapping[torch.Tensor, torch.Tensor]
-) -> None:
-    """Sets the master weights of plain (non-DTensor) parameters. Load the model's weights first,
-    because scape stores only the difference from them."""
-    adamw.set_master_weights(optimizer._replica, weights)

@@ -19,7 +19,7 @@ from accelerate.utils import OPTIMIZER_NAME
 from torch.distributed.algorithms.join import Join
 
 from .. import _frameworks
-from .._frameworks import Entry, RankLocal, expect_in_memory, own_tensors, patterns_of, rank_files
+from .._frameworks import Entry, RankLocal, own_tensors, patterns_of, rank_files, training_of
 from ..optimizer import SparseOptimizer
 from ..options import Options
 from ._shared import untrained_models
@@ -152,7 +152,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         """The rank-local tensors of the prepared models that no optimizer's state covers."""
         if not self._uses_scape:
             return {}
-        covered = (_frameworks.model_of(opt.optimizer) for opt in self._prepared_optimizers())
+        covered = (training_of(o.optimizer).rank_local.model for o in self._prepared_optimizers())
         modules = {module for model in covered if model is not None for module in model.modules()}
         all_buffers = not self._conversion.option("broadcast_buffers", self._broadcasts_buffers())
         found = {}
@@ -405,7 +405,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             folder = None if place is None else rank_files.Folder(place)
             _expect_saveable(optimizers, folder, writes, self._conversion.consolidate, untrained)
         else:
-            expect_in_memory(untrained)
+            _frameworks.expect_in_memory(untrained)
 
     @contextmanager
     def _saving(self) -> Iterator[None]:
@@ -457,7 +457,11 @@ def _end_of(scheduler: Any) -> int | None:
 
 def _stop_broadcasting_buffers(optimizer: SparseOptimizer) -> None:
     """Applies DDP's broadcast_buffers=False to a SparseOptimizer that the script built itself."""
-    if _frameworks.stop_broadcasting_buffers(optimizer):
+    rank_local = training_of(optimizer).rank_local
+    if rank_local.model is None or rank_local.all_buffers:
+        return
+    rank_local.all_buffers = True
+    if next(rank_local.model.buffers(), None) is not None:
         _frameworks.warn(
             optimizer,
             "broadcast_buffers=False applies from now on, but the optimizer has already given "

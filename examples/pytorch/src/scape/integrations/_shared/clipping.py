@@ -7,14 +7,13 @@ The mean gradient over the ranks does not exist before that step.
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import torch
 
 from ... import _frameworks
-from ..._frameworks import GradientWatch
+from ..._frameworks import GradientWatch, replica_of, training_of
 from ...optimizer import SparseOptimizer
 
 
@@ -34,7 +33,6 @@ class DeferredClipping:
         self._limit: float | None = None  # the limit in effect while a request is pending
         self._own_limit: float | None = None
         self._gradients = GradientWatch(optimizer)
-        self._warned_of_spikes = False
 
     def parameters(self) -> list[torch.Tensor]:
         """Returns the parameters whose gradients the step clips."""
@@ -43,7 +41,7 @@ class DeferredClipping:
 
     def has_taken_gradients(self) -> bool:
         """Whether overlap_backward has freed gradients that the next step is to apply."""
-        return _frameworks.in_step(self._optimizer)
+        return replica_of(self._optimizer).in_step
 
     @contextmanager
     def announcing(self, max_norm: float | None) -> Iterator[None]:
@@ -76,19 +74,15 @@ class DeferredClipping:
         self._limit = min(self._own_limit or math.inf, self._limit or math.inf, float(max_norm))
         optimizer.max_grad_norm = self._limit
         was_known = self._limit_is_announced or (self._own_limit or math.inf) < math.inf
-        if optimizer.overlap_backward and not (was_known or max_norm == math.inf):
-            self._warn_of_spikes(max_norm)
-        self._gradients.mark(self._on_new_gradients)
-
-    def _warn_of_spikes(self, max_norm: float) -> None:
-        if not (self._warned_of_spikes or _frameworks.is_lossless(self._optimizer)):
-            self._warned_of_spikes = True
-            warnings.warn(
-                "scape: with overlap_backward, a limit that comes after the backward pass clips "
-                "what is sent, but no longer keeps a rank's spikes out of the error-feedback "
-                f"residual; also pass max_grad_norm={max_norm} among scape's options",
-                stacklevel=4,
+        is_late = optimizer.overlap_backward and not (was_known or max_norm == math.inf)
+        if is_late and not training_of(optimizer).is_lossless():
+            replica_of(optimizer).audit.warn(
+                "with overlap_backward, a limit that comes after the backward pass clips what is "
+                "sent, but no longer keeps a rank's spikes out of the error-feedback residual; "
+                f"also pass max_grad_norm={max_norm} among scape's options",
+                "late limit",
             )
+        self._gradients.mark(self._on_new_gradients)
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def norm(self) -> torch.Tensor:
@@ -100,12 +94,11 @@ class DeferredClipping:
         With a delay, only the run's first step is estimated.
         """
         self.check()
-        self._norm_is_late = _frameworks.delays(self._optimizer) or _frameworks.is_joinable(
-            self._optimizer
-        )
+        replica, is_joinable = replica_of(self._optimizer), _frameworks.is_joinable(self._optimizer)
+        self._norm_is_late = replica.delays() or is_joinable
         if self._norm_is_late:
             self.request(math.inf)  # the step computes the norm only if it has a limit
-        has_norm = _frameworks.has_norm(self._optimizer) or _frameworks.is_joinable(self._optimizer)
+        has_norm = replica.has_norm or is_joinable
         self._norm = None if self._norm_is_late and has_norm else self._estimate()
         if self._norm is None and self._norm_is_late:
             self._norm = self._optimizer.gradient_norm()
@@ -130,11 +123,7 @@ class DeferredClipping:
         optimizer, norm = self._optimizer, self._norm
         if norm is not None and self._norm_is_late:
             norm.copy_(optimizer.gradient_norm())
-        elif (
-            norm is not None
-            and optimizer.max_grad_norm
-            and _frameworks.is_lossless(self._optimizer)
-        ):
+        elif norm is not None and optimizer.max_grad_norm and training_of(optimizer).is_lossless():
             norm.copy_(torch.where(norm.isfinite(), optimizer.gradient_norm(), norm))
         self.withdraw()
 
@@ -155,7 +144,7 @@ class DeferredClipping:
     def _on_new_gradients(self, cleared: bool) -> None:
         if cleared and not self.has_taken_gradients():
             if self._norm is not None and self._norm_is_late:
-                _frameworks.note_skip_by_norm(self._optimizer)
+                training_of(self._optimizer).norm_reads.note_skip()
             self.withdraw()
             return
         self._norm = None

@@ -114,7 +114,8 @@ class Conversion:
         if steps is not None:
             _frameworks.set_run_length(sparse, steps)
         internals.track_steps(sparse)
-        _frameworks.warn_of_rank_local_shapes(sparse)
+        own = _frameworks.rank_local_tensors(sparse)
+        _frameworks.replica_of(sparse).audit.check_rank_local_shapes(own)
         if derived and steps is not None and self._total_steps is None:
             _follow_the_framework.add(sparse)
         return sparse

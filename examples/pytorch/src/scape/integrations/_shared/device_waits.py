@@ -19,7 +19,7 @@ def warn_of_device_wait(optimizer: SparseOptimizer, setting: str, remedy: str) -
     """Warns that `setting` synchronizes the GPU and so defeats `delay`. The warning comes once per
     optimizer and setting, and only for an optimizer that has a delay and sends over NCCL.
     """
-    if _frameworks.has_delay(optimizer) and _frameworks.carrier_of(optimizer).type == "cuda":
+    if _frameworks.has_delay(optimizer) and _frameworks.replica_of(optimizer).replicas.nccl:
         _frameworks.warn(
             optimizer,
             f"{setting} synchronizes the whole GPU, which waits for the delayed step, so delay=1 "

@@ -15,7 +15,7 @@ from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.utilities import rank_zero_warn
 
-from ..._frameworks import rank_files, saved_residual_bytes
+from ..._frameworks import rank_files, replica_ranks, training_of
 from ...optimizer import SparseOptimizer
 from .checkpoint_files import CheckpointFiles
 from .saving import _expect_saveable, state_to_save, whole_state
@@ -60,7 +60,10 @@ class CheckpointingStrategy(DDPStrategy):  # type: ignore[misc]
                 "scape: with consolidate_checkpoints=False the ranks' files would bypass "
                 f"{type(self.checkpoint_io).__name__}; remove one of the two"
             )
-        gathered = saved_residual_bytes(optimizer)
+        saves_mean = training_of(optimizer).options.save_mean_residual
+        gathered = optimizer.memory()["residual"] * (
+            1 if saves_mean else len(replica_ranks(optimizer))
+        )
         if self._consolidate is None and gathered > LARGE_STATE_BYTES:
             rank_zero_warn(
                 f"scape: rank 0 gathers over {gathered >> 30} GiB for each checkpoint while the "

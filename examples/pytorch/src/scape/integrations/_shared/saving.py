@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from ... import _frameworks
-from ..._frameworks import expect_in_memory, rank_files
+from ..._frameworks import checkpointer_of, expect_in_memory, rank_files
 from ..._torch import c10d
 from ...optimizer import SparseOptimizer
 
@@ -73,9 +73,9 @@ def _expect_saveable(
     _meet()
     try:
         for optimizer in optimizers:
-            _frameworks.expect_saveable(optimizer)
+            checkpointer_of(optimizer).expect_saveable()
             if not _may_write_rank_files(optimizer, consolidate):
-                _frameworks.expect_consolidation(optimizer, dist.get_rank() if writes else 0)
+                checkpointer_of(optimizer).expect_consolidation(dist.get_rank() if writes else 0)
         expect_in_memory(other_tensors or {})
     except Exception as e:  # any error must be reported to the other ranks
         rank = dist.get_rank()

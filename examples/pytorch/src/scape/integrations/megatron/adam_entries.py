@@ -15,8 +15,7 @@ from megatron.core.dist_checkpointing.optimizer import (
     make_sharded_optimizer_tensor,
 )
 
-from ... import _frameworks
-from ..._frameworks import MOMENTS
+from ..._frameworks import MOMENTS, adamw, replica_of
 from ...optimizer import SparseOptimizer
 
 Groups = Sequence[dict[str, Any]]
@@ -56,7 +55,7 @@ class AdamEntries:
         """Collective. Exports the state in the format of sharded_state_dict() of Megatron's
         Adam.
         """
-        entries = {} if optimizer is None else _frameworks.adamw_entries(optimizer)
+        entries = {} if optimizer is None else adamw.export_state(replica_of(optimizer))
         state: dict[Any, Any] = {
             i: {name: self._entry(i, name, entries[p][name]) for name in MOMENTS}
             for i, p in enumerate(self._parameters)
@@ -68,7 +67,7 @@ class AdamEntries:
             groups = [{**group, "step": steps, "bias_correction": True} for group in groups]
         if not bf16:
             return {"state": state, "param_groups": groups}
-        masters = {} if optimizer is None else _frameworks.master_weights(optimizer)
+        masters = {} if optimizer is None else adamw.master_weights(replica_of(optimizer))
         numbers = {p: i for i, p in enumerate(self._parameters)}
         return {
             "optimizer": {"state": state, "param_groups": groups},

@@ -30,7 +30,7 @@ from megatron.core.dist_checkpointing.strategies.torch import _get_filesystem_re
 from megatron.core.optimizer.optimizer import MegatronOptimizer
 
 from ... import _frameworks
-from ..._frameworks import KEY, find_parts, rank_of, ranks_to_load, replicas_in
+from ..._frameworks import KEY, adamw, find_parts, rank_of, ranks_to_load, replica_of, replicas_in
 from ...optimizer import SparseOptimizer
 from .adam_entries import AdamEntries, saved_groups, steps_of
 
@@ -160,7 +160,7 @@ def _parts_of(optimizer: SparseOptimizer) -> dict[str, torch.Tensor]:
     if _frameworks.has_delay(optimizer):
         _frameworks.pad_records(parts)
     key = next(key for key in parts if key.endswith("-notes"))
-    room = sum(len(name) + 256 for name in _frameworks.parameter_names(optimizer))
+    room = sum(len(p.name) + 256 for p in _frameworks.training_of(optimizer).parameters)
     room += 2048 * len(optimizer.param_groups)
     parts[key] = torch.cat([parts[key], parts[key].new_zeros(max(room - len(parts[key]), 0))])
     return parts
@@ -222,7 +222,8 @@ class Checkpoints:
         """Returns the dense optimizer's step count, which Megatron uses for all parameters."""
         optimizer = self._sections[0].optimizer
         assert optimizer is not None
-        return _frameworks.steps_taken(optimizer)
+        (replica := replica_of(optimizer)).join()
+        return int(replica.parameter_sets[0].engine.steps.max())
 
     @staticmethod
     def _chained(states: list[dict[str, Any]]) -> dict[Any, Any]:
@@ -267,4 +268,4 @@ def _restore(
     optimizer.load_state_dict({"state": adam, "param_groups": groups})
     numbered = enumerate(section.parameters())
     masters = {p: entries[i]["master"] for i, p in numbered if "master" in entries[i]}
-    _frameworks.set_master_weights(optimizer, masters)
+    adamw.set_master_weights(replica_of(optimizer), masters)

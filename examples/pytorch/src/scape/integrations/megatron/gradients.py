@@ -30,10 +30,6 @@ _WRITERS = {
 }
 
 
-def reading_main_grad(kind: type[SparseOptimizer]) -> type[SparseOptimizer]:
-    return _frameworks.reading_gradients(kind, "main_grad")
-
-
 def is_tied(p: torch.Tensor) -> bool:
     return getattr(p, "shared_embedding", False)
 
@@ -191,7 +187,7 @@ class Handover:
         for p in parameters:
             if p in self._early and p not in self._given and (owner := self._early[p]()):
                 self._given[p] = p.main_grad, version_of(p.main_grad)
-                _frameworks.add_gradient(owner, p)
+                _frameworks.training_of(owner).add_gradient(p)
 
     def _finish(self, group: Any, force_all_reduce: bool = False) -> None:
         """Replaces finish_grad_sync. It reduces nothing, but keeps Megatron's check of this rank's

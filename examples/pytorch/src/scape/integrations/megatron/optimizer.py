@@ -14,7 +14,7 @@ from megatron.core.optimizer.optimizer import MegatronOptimizer, ProxyDict
 from megatron.core.process_groups_config import ProcessGroupCollection
 
 from ... import _frameworks
-from ..._frameworks import expect_agreement
+from ..._frameworks import adamw, expect_agreement, replica_of
 from ..._torch import internals
 from ...optimizer import SparseOptimizer
 from ...options import Options as GivenOptions
@@ -22,7 +22,7 @@ from .._shared.device_waits import warn_of_device_wait
 from .._shared.pretraining import Options
 from ._device_waits import device_waits
 from .checkpoint import Checkpoints, Section
-from .gradients import Handover, changes_after_backward, is_tied, reading_main_grad
+from .gradients import Handover, changes_after_backward, is_tied
 from .settings import NO_MEAN, expect_supported
 
 
@@ -138,7 +138,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
             # also broadcast and compare the parameters that the other section trains.
             model, own = torch.nn.Module(), set(section.parameters())
             internals.parameter_table(model).update({n: p for n, p in named.items() if p in own})
-            kind = reading_main_grad(options.optimizer_class)
+            kind = _frameworks.reading_gradients(options.optimizer_class, "main_grad")
             arguments = {**adam, **options.arguments, **common, **arguments}
             return kind(section.groups, model=model, **arguments)
 
@@ -309,9 +309,8 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         self._just_loaded = True
         for section in self._sections:
             if section.optimizer is not None:
-                _frameworks.set_master_weights(
-                    section.optimizer, {p: p for p in section.parameters()}
-                )
+                weights = {p: p for p in section.parameters()}
+                adamw.set_master_weights(replica_of(section.optimizer), weights)
 
     def sharded_state_dict(
         self,

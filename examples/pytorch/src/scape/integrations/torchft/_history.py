@@ -9,7 +9,6 @@ again, and the optimizer skips the update that it has already applied.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import zip_longest
@@ -18,6 +17,7 @@ from typing import NamedTuple
 import torch.distributed as dist
 
 from ... import _frameworks
+from ..._frameworks import log, repeat, training_of
 from ...optimizer import SparseOptimizer
 from ._copies import Copy
 from ._objects import Stateful, StateObjects
@@ -26,8 +26,6 @@ from .replica import of_all_ranks
 # How often a loop body is repeated if it keeps failing after its weight update, for example because
 # an evaluation exceeds the timeout.
 _MOST_REPEATS = 2
-
-log = logging.getLogger("scape")
 
 
 class _Snapshot(NamedTuple):
@@ -47,7 +45,7 @@ class _Label(NamedTuple):
     step: int
     digests: list[bytes]
     job: int | None
-    overflows: _frameworks.Overflows
+    overflows: repeat.Overflows
     is_running: bool
 
 
@@ -62,17 +60,16 @@ class History:
         self, optimizer: SparseOptimizer, objects: Iterable[Stateful], allow_pickle: bool = False
     ) -> None:
         self._optimizer, self._objects = optimizer, StateObjects(optimizer, objects, allow_pickle)
+        self.classes = self._objects.classes
         self._snapshots: list[_Snapshot] = []
         self._arrived: list[tuple[_Label, _Snapshot]] = []
-        self._run = _frameworks.run_of(optimizer)
+        self._training = training_of(optimizer)
+        self._run = self._training.lineage.run  # It changes when the optimizer loads a state.
         self._is_in_loop = self._has_attempted = self._has_joined = False
         self._is_from_run = self._is_held = self._is_cut_short = False
         self._began_at: int | None = None
         # Counts the failures that came after a weight update, since the last snapshot.
         self._failures = 0
-
-    def classes(self) -> str:
-        return self._objects.classes
 
     # Tracking the progress of the training loop
 
@@ -132,21 +129,21 @@ class History:
         return self._is_cut_short or _frameworks.may_deliver_garbage(group)
 
     def _can_repeat(self) -> bool:
-        has_loaded = self._run != _frameworks.run_of(self._optimizer)
+        has_loaded = self._run != self._training.lineage.run
         return self._is_in_loop and not (has_loaded or self._objects.follows_step)
 
     def _take_snapshot(self) -> None:
-        optimizer, step, old = self._optimizer, self._next_step(), self._snapshots
+        step, old = self._next_step(), self._snapshots
         if self._is_held:
             self._objects.load(old[-1].copies)
         states = self._objects.read()
         # Keep the previous snapshot too if the previous step can still be rolled back: it may be a
         # delayed step in flight, or may have failed on another rank of this replica.
-        needs_last = _frameworks.delays(optimizer) or dist.get_world_size() > 1
+        needs_last = self._training.replica.delays() or dist.get_world_size() > 1
         kept = [s for s in old if s.step < step and needs_last and self._can_repeat()][-1:]
         spare = next((s.copies for s in old if s not in kept), [])
         copies = [state.copy(memory) for state, memory in zip_longest(states, spare)]
-        self._snapshots, self._run = [*kept, _Snapshot(step, copies)], _frameworks.run_of(optimizer)
+        self._snapshots, self._run = [*kept, _Snapshot(step, copies)], self._training.lineage.run
         self._is_in_loop, self._failures = True, 0
         self._has_attempted = self._is_held = self._is_from_run = self._is_cut_short = False
 
@@ -175,13 +172,13 @@ class History:
         """After a failure, rolls the objects back to the optimizer's step, so that a replica that
         leaves without a handover can save a consistent checkpoint. Does not communicate."""
         if self._has_joined and self._can_repeat() and _frameworks.failed(self._optimizer):
-            step = _frameworks.updates(self._optimizer)
+            step = self._training.replica.calls
             known = [*self._snapshots, *(snapshot for _, snapshot in self._arrived)]
             if fitting := [snapshot for snapshot in known if snapshot.step <= step]:
                 self._restore(max(fitting, key=lambda snapshot: snapshot.step), (False, False))
 
     def _offer(self, snapshots: Sequence[_Snapshot]) -> list[_Label]:
-        rest = None, _frameworks.overflows(self._optimizer), self._has_joined
+        rest = None, repeat.overflows(self._training.replica), self._has_joined
         own = [_Label(s.step, [copy.digest for copy in s.copies], *rest) for s in snapshots]
         return [*own, *(label for label, _ in self._arrived)]
 
@@ -217,15 +214,10 @@ class History:
             self._objects.load(self._snapshots[-1].copies)
             raise
 
-    def _restore(self, snapshot: _Snapshot, overflows: _frameworks.Overflows) -> None:
-        optimizer = self._optimizer
+    def _restore(self, snapshot: _Snapshot, overflows: repeat.Overflows) -> None:
         self._objects.load(snapshot.copies)
         if not self._objects.follows_step:
-            _frameworks.repeat_from(optimizer, snapshot.step, overflows)
+            _frameworks.repeat_from(self._optimizer, snapshot.step, overflows)
         self._snapshots, self._arrived = [snapshot._replace(step=self._next_step())], []
-        self._run, self._is_in_loop, self._has_attempted = (
-            _frameworks.run_of(optimizer),
-            True,
-            False,
-        )
+        self._run, self._is_in_loop, self._has_attempted = self._training.lineage.run, True, False
         self._began_at, self._is_cut_short = self._next_step(), False

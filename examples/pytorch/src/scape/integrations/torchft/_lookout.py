@@ -3,12 +3,11 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Sequence
 
-from ..._frameworks import MOST_STEPS_APART
+from ..._frameworks import MOST_STEPS_APART, log
 from . import network
 from ._beacon import Watch
 from ._lighthouse import Lighthouse
@@ -17,8 +16,6 @@ from ._report import Report
 SILENT_TIMEOUTS = 5  # A machine that has not answered for this many timeouts counts as gone.
 RETURN_SECONDS = 2.0  # The time that replicas are given to reconnect to a restarted Lighthouse.
 LOOK_SECONDS = 1.0
-
-log = logging.getLogger("scape")
 
 
 class Lookout:

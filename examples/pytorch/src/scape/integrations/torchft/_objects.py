@@ -106,6 +106,7 @@ class StateObjects:
     ) -> None:
         given = checked(objects)
         self._optimizer, self._optimizers = optimizer, _frameworks.stepped_by(optimizer)
+        self._training = _frameworks.training_of(optimizer)
         self.classes = f"[{', '.join(type(each).__name__ for each in given)}]"
         self.follows_step = all(hasattr(each, "_scape_follows_step") for each in given)
         groups = {id(each.param_groups) for each in self._optimizers}
@@ -161,16 +162,14 @@ class StateObjects:
 
     def set_loss_scale(self, scale: float) -> None:
         """Sets the scale of all GradScalers in `state`, and of the one that steps the optimizer."""
-        for scaler in filter(None, {*self._scalers, _frameworks.health(self._optimizer).scaler}):
+        for scaler in filter(None, {*self._scalers, self._training.health.scaler}):
             scaler.load_state_dict({**scaler.state_dict(), "scale": scale})
 
     def allow_updates(self) -> None:
         """Makes scaler.update() legal even though a failure ended the attempt() block before
         scaler.step() had completed."""
         for scaler in self._scalers:
-            scaler_internals.allow_update(
-                scaler, self._optimizer, _frameworks.device_of(self._optimizer)
-            )
+            scaler_internals.allow_update(scaler, self._optimizer, self._training.device)
 
     def _expect_plain(self, own: Sequence[Encoder]) -> None:
         for name, state in zip(self._named, own):
@@ -195,10 +194,8 @@ class StateObjects:
             # Copy a module without trained parameters in full, even if it is part of the model. It
             # may be a moving average of the weights.
             return []
-        model, own = (
-            _frameworks.model_of(self._optimizer),
-            _frameworks.rank_local_tensors(self._optimizer),
-        )
+        model = self._training.rank_local.model
+        own = _frameworks.rank_local_tensors(self._optimizer)
         return [*listed, *(() if model is None else model.parameters()), *own.values()]
 
 

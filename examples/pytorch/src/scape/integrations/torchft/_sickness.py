@@ -6,8 +6,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from ... import _frameworks
+from ..._frameworks import log
 from ...optimizer import SparseOptimizer
-from .delegate import log
 from .replica import of_all_ranks
 
 

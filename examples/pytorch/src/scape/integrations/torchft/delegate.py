@@ -10,7 +10,6 @@ Training steps never wait for the Lighthouse. See "Membership" in docs/architect
 from __future__ import annotations
 
 import copy
-import logging
 import secrets
 import threading
 import time
@@ -19,6 +18,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ... import _frameworks
+from ..._frameworks import log
 from . import _handover, network
 from . import _roster as roster
 from ._beacon import Beacon
@@ -35,8 +35,6 @@ BEAT_SECONDS = 0.1
 # exceeds the Lighthouse's default heartbeat timeout.
 QUORUM_SECONDS = 6.0
 SECRET_NAMES = f"{_frameworks.trust.SECRET} or {_frameworks.trust.JOB}"
-
-log = logging.getLogger("scape")
 
 
 class Offer(NamedTuple):

@@ -20,12 +20,12 @@ import torch
 import torch.distributed as dist
 
 from ... import _frameworks
-from ..._frameworks import PeerError
+from ..._frameworks import PeerError, log
 from ...optimizer import SparseOptimizer
 from . import _open_files, _sickness, network
 from ._history import History
 from ._objects import Stateful
-from .delegate import Delegate, Ended, Offer, log
+from .delegate import Delegate, Ended, Offer
 from .replica import CutRelay, from_first_rank, of_all_ranks
 
 TOTAL = "the total of steps()"
@@ -122,8 +122,9 @@ class Membership:
             self._secret.expect_for(trial.getsockname()[0])
         _frameworks.trust.is_network_trusted()  # It raises if the variable is invalid.
         self._optimizer, self._run, self._timeout = optimizer, run, float(timeout)
-        self._device = _frameworks.carrier_of(optimizer)
-        if pg_options is not None and self._device.type != _frameworks.device_of(optimizer).type:
+        training = _frameworks.training_of(optimizer)
+        self._device = training.replica.replicas.carrier
+        if pg_options is not None and self._device.type != training.device.type:
             raise ValueError(
                 "scape: pg_options are for NCCL, and this optimizer sends through the host; give "
                 "it transport='nccl', or node_pg_options for the groups within a node"
@@ -151,11 +152,11 @@ class Membership:
         self._process, self._relay = os.getpid(), CutRelay()
         self._kind = kind = {
             "run": repr(run),
-            "the device": _frameworks.device_of(optimizer).type,
+            "the device": training.device.type,
             "the transport": "nccl" if self._device.type == "cuda" else "host",
             "the number of ranks per replica": str(dist.get_world_size()),
             "the optimizer's process_group": str(of_all_ranks(self._ranks)[0]),
-            "state": self._state.classes(),
+            "state": self._state.classes,
             TOTAL: "not given",
         }
         self._delegate: Delegate | None = None
@@ -323,7 +324,7 @@ class Membership:
         if is_split and self._state.has_stepped() and not _frameworks.failed(self._optimizer):
             # The replica's other ranks may already be in the next forward pass, which needs this
             # rank. So only close the group, and all ranks fail together in the next step.
-            _frameworks.close_group(self.group)
+            _frameworks.standalone.close(self.group)
             return
         self._has_failed = True
         _frameworks.interrupt(self._optimizer)

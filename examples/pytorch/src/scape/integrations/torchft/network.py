@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import logging
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -14,14 +13,12 @@ from urllib.parse import urlsplit
 
 import torch.distributed as dist
 
-from ..._frameworks import addresses, door, guarded_store, trust
+from ..._frameworks import addresses, door, guarded_store, log, trust
 
 T = TypeVar("T")
 
 # Timeout for connecting to a peer. It allows for a lost SYN, which TCP resends after one second.
 PROBE_SECONDS = 2.5
-
-log = logging.getLogger("scape")
 
 
 def endpoint_of(lighthouse: object) -> tuple[str, int]:

@@ -20,7 +20,7 @@ from ._comm import plain as plain
 from ._comm import standalone as standalone
 from ._comm.collectives import maximum_over as maximum_over
 from ._comm.collectives import objects_of as objects_of
-from ._comm.consistency import expect_agreement as expect_agreement
+from ._comm.consistency import agreeing as agreeing
 from ._comm.error_text import without_prefix as without_prefix
 from ._comm.failures import explain_errors as explain_errors
 from ._comm.failures import has_script_lost_peer as has_script_lost_peer

@@ -473,10 +473,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         whole steps at once, and together they overshoot."""
         if not 0 <= lr_scale < math.inf:
             raise ValueError(f"scape: lr_scale is {lr_scale}, expected 0 or more")
-        if self._training.leader is not None:
-            raise RuntimeError(
-                "scape: this optimizer is in another one's also_steps; call flush() of that one"
-            )
+        self._training.expect_no_leader("flush()")
         expect_no_capture(self._training.device)
         optimizers = [self, *self._followers]
         for optimizer in optimizers:
@@ -570,9 +567,7 @@ class SparseOptimizer(torch.optim.Optimizer):
                 optimizer._stepped_by_leader = True
                 internals.mark_stepped(optimizer)
         elif not self._stepped_by_leader:
-            raise RuntimeError(
-                "scape: this optimizer is in another one's also_steps; call step() of that one"
-            )
+            self._training.expect_no_leader("step()")
         self._stepped_by_leader = False
         if found_inf is not None:
             found_inf.copy_(self._replica.overflowed())

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -14,6 +14,7 @@ from .collectives import first_object, objects_of
 from .communicator import Communicator
 from .error_text import without_prefix
 from .failures import explain_errors
+from .handlers import handler
 from .host.mailbox import mailbox_of
 from .lifeline import job_rank, job_ranks
 
@@ -58,3 +59,18 @@ def expect_agreement(
         text = next((found for found in objects_of(group, text) if found is not None), None)
     if text is not None:
         raise ValueError(f"scape, {text}") from error
+
+
+@handler
+def agreeing(
+    groups: Iterable[dist.ProcessGroup | None],
+    own: Mapping[str, Any],
+    kinds: type[Exception] | tuple[type[Exception], ...] = (TypeError, ValueError),
+) -> Iterator[None]:
+    """Calls expect_agreement() after the block, with its error if that is of one of the `kinds`.
+    The block may add to `own`."""
+    try:
+        yield
+    except kinds as error:
+        expect_agreement(groups, own, error)
+    expect_agreement(groups, own)

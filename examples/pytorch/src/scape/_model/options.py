@@ -118,7 +118,7 @@ class Options(EngineOptions):
         given.update(rule=rule, gradient_name=gradient_name, choices=Choices())
         if isinstance(arguments["ranks_per_node"], NotGiven):
             given["ranks_per_node"] = None
-        given["damping"] = checked_damping(given["damping"])
+        given["damping"] = whole_number("damping", given["damping"], 0, MOST_DIRECTIONS)
         if given["damping"] and given["ramp_steps"] is None:
             given["ramp_steps"] = 0
         given.update(
@@ -172,6 +172,22 @@ OPTIMIZER_ONLY = (
 )
 
 
+def whole_number(name: str, value: object, least: int, most: float = math.inf) -> int:
+    """Returns the option `name` as an int. Raises TypeError or ValueError if it is invalid."""
+    if isinstance(value, bool) or not isinstance(value, Integral):
+        raise TypeError(f"{name} is {value!r}, expected a whole number")
+    if not least <= int(value) <= most:
+        rest = "or more" if most == math.inf else f"to {most}"
+        raise ValueError(f"{name} is {value}, expected {least} {rest}")
+    return int(value)
+
+
+def real_number(name: str, value: object) -> float:
+    if isinstance(value, bool) or not isinstance(value, Real):
+        raise TypeError(f"{name} is {value!r}, expected a number")
+    return float(value)
+
+
 def check_density(density: float) -> None:
     if not 0 < density <= 1:
         raise ValueError(f"density is {density}, expected more than 0 and at most 1")
@@ -184,9 +200,7 @@ def check_arguments(options: dict[str, Any], model: torch.nn.Module | None) -> N
     for name in ("ramp_steps", "lag"):
         if not isinstance(options[name], Integral):
             raise TypeError(f"{name} is {options[name]}, expected a whole number")
-    if isinstance(power := options["ramp_power"], bool) or not isinstance(power, Real):
-        raise TypeError(f"ramp_power is {power!r}, expected a number")
-    if not 0 < float(power) < math.inf:
+    if not 0 < real_number("ramp_power", power := options["ramp_power"]) < math.inf:
         raise ValueError(f"ramp_power is {power}, expected a positive number")
     if lag < 0:
         raise ValueError(f"lag is {lag}, expected 0 or more")
@@ -198,41 +212,22 @@ def check_arguments(options: dict[str, Any], model: torch.nn.Module | None) -> N
 
 def check_delay(delay: object, start: object, lag: int) -> None:
     """Raises TypeError or ValueError, on this rank only, for an invalid delay or delay_start."""
-    if not isinstance(delay, Integral) or isinstance(delay, bool):
-        raise TypeError(f"delay is {delay!r}, expected 0 or 1")
-    if int(delay) not in (0, 1):
-        raise ValueError(f"delay is {delay}, expected 0 or 1")
-    if delay and lag != 1:
+    if whole_number("delay", delay, 0, 1) and lag != 1:
         raise ValueError(f"delay sends the mask with the changes, so lag must be 1, not {lag}")
-    if start is None:
-        return
-    if not isinstance(start, Integral) or isinstance(start, bool):
-        raise TypeError(f"delay_start is {start!r}, expected a whole number or None")
-    if int(start) < 0:
-        raise ValueError(f"delay_start is {start}, expected 0 or more")
-    if not delay:
-        raise ValueError("delay_start needs delay=1")
-
-
-def checked_damping(damping: object) -> int:
-    """Returns `damping` as an int. Raises TypeError or ValueError if it is invalid."""
-    if not isinstance(damping, Integral) or isinstance(damping, bool):
-        raise TypeError(f"damping is {damping!r}, expected a number of directions, such as 8")
-    if not 0 <= int(damping) <= MOST_DIRECTIONS:
-        raise ValueError(f"damping is {damping}, expected 0 to {MOST_DIRECTIONS} directions")
-    return int(damping)
+    if start is not None:
+        whole_number("delay_start", start, 0)
+        if not delay:
+            raise ValueError("delay_start needs delay=1")
 
 
 def checked_densities(options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns `least_density` and `densities` as floats. Raises TypeError or ValueError, on this
     rank only, if they are invalid."""
     least, most, given = options["least_density"], options["density"], options["densities"]
-    if isinstance(least, bool) or not isinstance(least, Real):
-        raise TypeError(f"least_density is {least!r}, expected a number")
     entries: list[Any] = [*given] if isinstance(given, Iterable) else [None]
     if not all(isinstance(entry, Real) for entry in entries):
         raise TypeError('densities is no list of numbers; collect report()["next_density"]')
-    low, densities = float(least), (*map(float, entries),)
+    low, densities = real_number("least_density", least), (*map(float, entries),)
     if not 0 <= low <= most:
         raise ValueError(
             f"least_density is {least}, expected 0 to density, which is {most}; the recipe "
@@ -252,12 +247,8 @@ def checked_densities(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_divide_factor(factor: object) -> None:
-    if factor is None:
-        return
-    if isinstance(factor, bool) or not isinstance(factor, Real):
-        raise TypeError(f"gradient_divide_factor is {factor!r}, expected a number or None")
     # The product of the factor and a loss scale must fit in float32.
-    if not 1e-20 < float(factor) < 1e20:
+    if factor is not None and not 1e-20 < real_number("gradient_divide_factor", factor) < 1e20:
         raise ValueError(f"gradient_divide_factor is {factor}, expected a positive number")
 
 
@@ -272,10 +263,7 @@ def engine_buckets(
     if (dtype := options["residual_dtype"]) not in ("float32", "bfloat16"):
         raise ValueError(f"residual_dtype is {dtype!r}, expected 'float32' or 'bfloat16'")
     if buckets is not None:
-        if isinstance(buckets, bool) or not isinstance(buckets, Integral):
-            raise TypeError(f"buckets is {buckets!r}, expected a whole number or None")
-        if not 0 < buckets <= MOST_BUCKETS:
-            raise ValueError(f"buckets is {buckets}, expected 1 to {MOST_BUCKETS}")
+        buckets = whole_number("buckets", buckets, 1, MOST_BUCKETS)
     needs = {
         "overlap_backward": overlap_backward,
         "this trainer": always,
@@ -286,4 +274,4 @@ def engine_buckets(
         return 0
     if options["lag"] == 0:
         raise ValueError(f"{option} needs the mask before the gradients, so lag must be 1 or more")
-    return None if buckets is None else int(buckets)
+    return buckets

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from .._comm.communicator import PeerError
-from .._comm.consistency import expect_agreement
+from .._comm.consistency import agreeing, expect_agreement
 from .._model.groups import settings_of
 from .._model.options import Options
 from .._model.parameters import named_entries
@@ -179,15 +179,12 @@ class Checkpointer:
         """Collective. Returns the options to continue with, a list of those that change, and the
         factor for the saved learning rates."""
         training, replica = self._training, self._replica
-        options, factor, error = training.options, 1.0, None
-        try:
+        options, facts = training.options, dict[str, bool]()
+        with agreeing([replica.replicas.group, *replica.parts.groups], facts, Exception):
             options, factor = saved_settings.resumed(options, states, replica, training.run_length)
             options = fit_default(options, training.optimizer.param_groups, chosen)
-        except Exception as e:  # Catch every error, so that the other ranks learn of it.
-            error = e
-        changes = saved_settings.differences(training.options, options)
-        facts = {"whether the state has other settings": bool(changes)}
-        expect_agreement([replica.replicas.group, *replica.parts.groups], facts, error)
+            changes = saved_settings.differences(training.options, options)
+            facts["whether the state has other settings"] = bool(changes)
         return options, changes, factor
 
     def _trained_in(self, states: list[Any]) -> set[torch.Tensor]:
@@ -212,32 +209,28 @@ class Checkpointer:
         """Collective. Reads and validates a state without changing the optimizer. Returns the
         state, and the options of its parameter groups."""
         optimizer, options = self._training.optimizer, self._training.options
-        groups, state, error = optimizer.param_groups, optimizer.state, None
+        groups, state = optimizer.param_groups, optimizer.state
+        everyone = [self._replica.replicas.group, *self._replica.parts.groups]
         facts: dict[str, Any] = {}
-        try:
+        with agreeing(everyone, facts, Exception):
             if isinstance(state_dict, list):
                 state_dict = merged(state_dict, self._replica)
             saved = self._read(state_dict or {})
             packed = self._own_groups(state_dict["param_groups"], saved.groups)
-            inherited({"state": {}, "param_groups": packed})
-            loaded = [{**old, **new} for old, new in zip(groups, optimizer.param_groups)]
+            try:
+                inherited({"state": {}, "param_groups": packed})
+                loaded = [{**old, **new} for old, new in zip(groups, optimizer.param_groups)]
+            finally:
+                optimizer.param_groups, optimizer.state = groups, state
             for group in loaded:
                 settings_of(group, options.density)
                 saved_settings.scale_rate(group, rate_factor, options.recipe)
             facts["the state"] = "AdamW's" if isinstance(saved, AdamWState) else "scape's"
             facts["whether the state is of a failed step"] = isinstance(saved, FailedState)
             facts["the step of the state"] = saved.step
-        except Exception as e:  # Catch every error, so that the other ranks learn of it.
-            error = e
-        optimizer.param_groups, optimizer.state = groups, state
-        everyone = [self._replica.replicas.group, *self._replica.parts.groups]
-        expect_agreement(everyone, facts, error)
         if isinstance(saved, SavedState):
-            try:
+            with agreeing(everyone, {}, Exception):
                 saved.read()
-            except Exception as e:
-                error = e
-            expect_agreement(everyone, {}, error)
         return saved, loaded
 
     def _restore(self, saved: SavedState | AdamWState, loaded: list[dict[str, Any]]) -> None:

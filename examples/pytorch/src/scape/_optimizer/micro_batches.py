@@ -146,11 +146,7 @@ class MicroBatches:
     def begin(self, count: int, shares: Iterable[float] | None, no_sync: NoSync) -> Iterator[int]:
         """Checks the arguments, tells the optimizers the division, and returns this rank's part."""
         training, replica = self._training, self._training.replica
-        if training.leader is not None:
-            raise RuntimeError(
-                "scape: this optimizer is in another one's also_steps; call micro_batches() of "
-                "that one"
-            )
+        training.expect_no_leader("micro_batches()")
         if self._teams is None or self._teams[0] is not replica.parts:
             self._teams = replica.parts, _teams_of(training)
         teams = self._teams[1]

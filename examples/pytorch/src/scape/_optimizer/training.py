@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from .._comm.communicator import Communicator, PeerError
-from .._comm.consistency import expect_agreement
+from .._comm.consistency import agreeing, expect_agreement
 from .._comm.host import tcp, trust
 from .._comm.notices import announce
 from .._comm.private_groups import PrivateGroups, end_abandoned
@@ -141,6 +141,12 @@ class Training:
 
     def shares_step(self) -> bool:
         return bool(self.followers or self.leader)
+
+    def expect_no_leader(self, call: str) -> None:
+        if self.leader is not None:
+            raise RuntimeError(
+                f"scape: this optimizer is in another one's also_steps; call {call} of that one"
+            )
 
     def settings(self) -> list[Settings]:
         return [settings_of(group, self.options.density) for group in self.optimizer.param_groups]
@@ -275,13 +281,10 @@ class Training:
             is_sharded = any(is_distributed(p.tensor) for p in inventory.synced if p.split_over())
             sizes = {*within_replica(parts.groups, 1 if is_sharded else host_size(group))}
             options = replace(options, ranks_per_node=1 if 1 in sizes or len(sizes) > 1 else "auto")
-        self.options, error = options, None
-        try:
+        self.options = options
+        with agreeing([group] if self.followers else [], {}, ValueError):
             for other in self.followers:
                 self._expect_same_timing(other)
-        except ValueError as e:
-            error = e
-        expect_agreement([group] if self.followers else [], {}, error)
 
     def announce_recipe(self) -> None:
         """Call it after the recipe may have left a part off."""
@@ -308,10 +311,10 @@ class Training:
     ) -> tuple[ModelInventory, ModelParts]:
         """Collective. Checks the options and the `chosen` parameters, by default those that require
         a gradient. If they are invalid or differ on any replica, all raise."""
-        options, declared, error = self.options, self.declared, None
+        options, declared = self.options, self.declared
         facts = {**self.option_facts(), "max_grad_norm": self.optimizer.max_grad_norm or 0.0}
         facts["ranks_per_node"] = options.ranks_per_node
-        try:
+        with agreeing([group], facts):
             for g, values in enumerate(self.settings()):
                 facts.update({f"{name} of group {g}": x for name, x in values._asdict().items()})
             groups, elsewhere = self.optimizer.param_groups, self.tensors_of_followers()
@@ -338,9 +341,6 @@ class Training:
             declared.check_groups(group, parts.pipeline)
             for other in self.followers:
                 self.expect_joinable(other, parts)
-        except (TypeError, ValueError) as e:
-            error = e
-        expect_agreement([group], facts, error)
         return inventory, parts
 
     def _agree_within_replica(
@@ -348,13 +348,10 @@ class Training:
     ) -> int:
         """Checks that the model-parallel ranks of this replica have compatible options. Returns the
         number of replicas per node."""
-        declared, engine, error = self.declared, self.options.for_engine(), None
+        declared, engine = self.declared, self.options.for_engine()
         stages = [] if parts.pipeline is None else [parts.pipeline]
-        try:
+        with agreeing([*declared.split_groups, *stages], {}, ValueError):
             size = node_size(self.options.ranks_per_node or 1, group)
-        except ValueError as e:
-            error = e
-        expect_agreement([*declared.split_groups, *stages], {}, error)
         same = {name: getattr(self.options, name) for name in ("damping", "least_density")}
         if self.options.least_density:
             same.update(density=self.options.density, densities=self.options.densities)

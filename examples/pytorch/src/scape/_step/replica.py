@@ -18,7 +18,7 @@ import torch.distributed as dist
 from .._comm import aborts, standalone, topology
 from .._comm.collectives import maximum_over, sum_over
 from .._comm.communicator import Communicator, PeerError, explain_errors
-from .._comm.consistency import expect_agreement
+from .._comm.consistency import agreeing
 from .._comm.dense_copy import copy_from_first
 from .._comm.host.priming import prime
 from .._comm.lifeline import link_of
@@ -216,17 +216,11 @@ class Replica:
                 within.broadcast(within.memory.new_zeros(4))  # Uneven slices travel this way.
         if self.comm.group is not self.replicas.group:
             self.replicas.connect(pairwise=False, direct=self.within is None)
-        error = None
-        try:
+        # Options can be invalid for only some ranks of a node, so share the error with all ranks.
+        shared = agreeing([self.replicas.group], {}, (RuntimeError, ValueError))
+        with nullcontext() if self.within is None else shared:
             for parameter_set in self.parameter_sets:
                 parameter_set.start_engine(options, settings)
-        except (RuntimeError, ValueError) as e:
-            if self.within is None:
-                raise
-            error = e
-        # Options can be invalid for only some ranks of a node, so share the error with all ranks.
-        if self.within is not None:
-            expect_agreement([self.replicas.group], {}, error)
         if (device := self.comm.memory.device).type == "cuda":
             worker = None if self.queue is None else self.queue.worker
             stream = torch.cuda.current_stream(device)

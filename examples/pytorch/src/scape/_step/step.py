@@ -60,7 +60,6 @@ def take_step(
     replicas, alone = [request.replica for request in requests], len(requests) == 1
     for replica in replicas:
         _expect_usable(replica, flush, alone)
-    _expect_delayed_alike(replicas)
     steps = [_Step(request, max_norm, scale, overflow, flush, alone) for request in requests]
     _run(UNDELAYED if steps[0].delay is None else DELAYED, steps)
     for replica in replicas if flush or waits else ():
@@ -85,14 +84,6 @@ def _expect_usable(replica: Replica, flush: bool, alone: bool) -> None:
         replica.audit.expect_buffers()
         for second in replica.second:
             second.expect_usable()
-
-
-def _expect_delayed_alike(replicas: Sequence[Replica]) -> None:
-    if len({replica.delays() for replica in replicas}) > 1:
-        raise RuntimeError(
-            "scape: the delay has begun for only some of the optimizers of also_steps; load "
-            "states of the same step into all of them"
-        )
 
 
 def _held(used: torch.Tensor, moves: torch.Tensor) -> Held:

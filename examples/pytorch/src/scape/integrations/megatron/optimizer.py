@@ -14,7 +14,7 @@ from megatron.core.optimizer.optimizer import MegatronOptimizer, ProxyDict
 from megatron.core.process_groups_config import ProcessGroupCollection
 
 from ... import _frameworks
-from ..._frameworks import adamw, expect_agreement, replica_of
+from ..._frameworks import adamw, agreeing, replica_of
 from ..._torch import internals
 from ...optimizer import SparseOptimizer
 from ...options import Options as GivenOptions
@@ -53,8 +53,7 @@ def get_megatron_optimizer(
         ValueError: on all ranks, for an option or a setting of Megatron's that is not supported.
             Nothing has changed then.
     """
-    error = None
-    try:
+    with agreeing([param_group_process_group], {}):
         options = Options(scape, with_nodes=True)
         _frameworks.check_request(options.arguments.get("ranks_per_node", 1))
         groups = pg_collection or ProcessGroupCollection.use_mpu_process_groups()
@@ -62,9 +61,6 @@ def get_megatron_optimizer(
         options.set_recipe(delivers=False, obstacles={})
         if dump_param_to_param_group_map is not None:
             raise ValueError("dump_param_to_param_group_map is not supported")
-    except (TypeError, ValueError) as e:
-        error = e
-    expect_agreement([param_group_process_group], {}, error)
     config.validate()
     if config_overrides is None:
         config_overrides = megatron.get_standard_config_overrides(config)

@@ -16,17 +16,12 @@ from typing import TypeVar
 
 import torch
 
+from .._model.tensor_table import checksum
+
 # Stochastic rounding keeps moving a 16-bit matrix that has no gradients. That noise would add up
 # without bound, so such a matrix defers updates for only this many steps, times 1 / density.
 NOISY_STEPS = 10
-_INTEGERS = {2: torch.int16, 4: torch.int32}
 T = TypeVar("T")
-
-
-def _checksum(weights: torch.Tensor) -> torch.Tensor:
-    """Sums the weights' bit patterns in one pass, with wrap-around."""
-    dtype = _INTEGERS[weights.element_size()]
-    return weights.view(dtype).sum(dtype=dtype)
 
 
 class Turns:
@@ -58,7 +53,7 @@ class Turns:
             self.deferred[i].add_(update, alpha=factor)
 
     def record(self, weights: Mapping[int, torch.Tensor]) -> None:
-        self.checksums = {i: _checksum(matrix) for i, matrix in weights.items()}
+        self.checksums = {i: checksum(matrix) for i, matrix in weights.items()}
 
     def survives_reset(self, i: int, weights: torch.Tensor) -> bool:
         """Returns whether the pending updates of parameter `i` outlast a reset of its state. They
@@ -66,7 +61,7 @@ class Turns:
         if self.checksums is None:
             self.checksums = {} if self.has_idled else None
             return False
-        return i in self.checksums and int(self.checksums[i]) == int(_checksum(weights))
+        return i in self.checksums and int(self.checksums[i]) == int(checksum(weights))
 
     def select(self, indices: Sequence[int | None]) -> Turns:
         """Returns the state for another set, whose parameter i is `indices[i]` here, or is new."""

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Optional
 
 import torch
 
@@ -15,12 +14,22 @@ from .storage import expect_gradient, expect_like
 
 # What a tensor must match to be used without a copy: the allowed dtypes with their item sizes, the
 # shape, the strides (None if contiguous), and the number of elements.
-_Form = tuple[dict[torch.dtype, int], torch.Size, Optional[tuple[int, ...]], int]
+_Form = tuple[dict[torch.dtype, int], torch.Size, tuple[int, ...] | None, int]
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 
 
 def elements(tensor: torch.Tensor) -> torch.Tensor:
     """A 1-D view of a tensor without gaps, in the order of its memory."""
     return tensor.as_strided((tensor.numel(),), (1,))
+
+
+def checksum(tensor: torch.Tensor) -> torch.Tensor:
+    """Sums the tensor's bit patterns as integers, so the order of addition does not matter. The
+    checksum of a checksum is the same value."""
+    bits = local(tensor).detach()
+    bits = torch.view_as_real(bits) if bits.is_complex() else bits
+    bits = bits.view(_INTEGERS.get(bits.element_size(), torch.int64))
+    return bits.sum(dtype=bits.dtype)
 
 
 def _form(like: torch.Tensor, dtypes: Sequence[torch.dtype]) -> _Form:

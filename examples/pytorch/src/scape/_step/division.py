@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 
 from .. import _core
-from .posts import Posts
+from .._engine.posts import Posts
 from .stopwatch import Stopwatch
 
 LAG: int = _core.DIVISION_LAG
@@ -58,6 +58,7 @@ class Pace:
 
     Attributes:
         stopwatch: measures this rank's micro-batches.
+        posts: for each step, all replicas' times, in any common unit.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -67,19 +68,19 @@ class Pace:
     def restart(self) -> None:
         """Forgets the other replicas, after a change of ranks."""
         self._step = 0
-        self._posts = Posts(LAG)
+        self.posts = Posts(LAG)
         self._seconds: list[float] = []
         self._divider = _core.BatchDivider()
 
     def counts(self, total: int, replicas: int, width: int) -> list[int]:
         """Divides `total` micro-batches among the units of `width` consecutive replicas, for the
         next step. A unit is as slow as its slowest replica, and an unmeasured one is typical."""
-        self._seconds = self._posts.read(self._step - LAG) or self._seconds
+        self._seconds = self.posts.read(self._step - LAG) or self._seconds
         seconds = [max(self._seconds[i : i + width], default=0) for i in range(0, replicas, width)]
         return [*self._divider.by_times(total, seconds)]
 
     def begin_step(self, rank: int, size: int) -> tuple[int, bytearray]:
-        """Returns the step's number for post(), and its StepAgreement.times. Those are zeros but
+        """Returns the step's number for `posts`, and its StepAgreement.times. Those are zeros but
         for this replica's time, so that a bytewise maximum gathers them."""
         self._step += 1
         self._divider.count_step()
@@ -87,7 +88,3 @@ class Pace:
         if seconds := self.stopwatch.seconds():
             struct.pack_into("=e", times, 2 * rank, min(max(seconds, _SHORTEST), _LONGEST))
         return self._step - 1, times
-
-    def post(self, step: int, seconds: torch.Tensor) -> None:
-        """Keeps all replicas' times of a step, in any common unit."""
-        self._posts.post(step, seconds)

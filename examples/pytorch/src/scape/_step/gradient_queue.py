@@ -15,9 +15,9 @@ from .._comm.transport import HOST
 from .._engine.parameter_set import ParameterSet
 from .._model.groups import Settings
 from .._model.parameters import Parameter
+from .._model.tensor_table import checksum
 from .._torch import internals
 from .._watch.agreement import StepAgreement
-from .._watch.audit import checksum
 from .delay import Delay
 from .worker import OUT_OF_MEMORY, Job, Worker, expect_no_capture, worker_beside
 

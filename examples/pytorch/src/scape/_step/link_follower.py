@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections import deque
 
 from .. import _core
+from .._engine.posts import Posts
 from .._model.options import Options
-from .posts import Posts
 
 LAG: int = _core.LINK_LAG
 

@@ -339,7 +339,7 @@ class _Step:
             times, of_link = times.tensor_split([len(times) - 2])
             link.posts.post(self.link_number, of_link)
         if len(times):
-            self.replica.pace.post(self._number, times)
+            self.replica.pace.posts.post(self._number, times)
 
     def nonfinite(self, riders: torch.Tensor | None) -> torch.Tensor:
         """Returns this pipeline stage's skip flag, followed by the sums of `riders` over its ranks.

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import warnings
 import zlib
-from collections import deque
 from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import compress
@@ -18,11 +17,13 @@ from .._comm.communicator import Communicator, as_bytes
 from .._comm.lifeline import job_ranks
 from .._comm.notices import announce
 from .._comm.topology import Ranks, ranks_of
+from .._engine.posts import Posts
 from .._model.parallel import ModelParts, is_distributed, mesh_groups
 from .._model.parameters import Parameter, local
 from .._model.plain_sharding import PlainSharding
 from .._model.rank_local import RankLocal
 from .._model.storage import absence, expect_present
+from .._model.tensor_table import checksum
 from .._torch import internals
 from .._torch.internals import plain_name
 from .agreement import DIVISION, StepAgreement, differing
@@ -37,26 +38,17 @@ _EDIT_ALIKE = (
     "must first average them with dist.all_reduce(p.grad, dist.ReduceOp.AVG). Make every other "
     "edit on all ranks alike. For an Embedding with max_norm, pass the model as model="
 )
-_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
+_LISTED = 3  # A message quotes this many names.
 
 # A check is a generator that yields a list of values once. It is sent back one Boolean per value,
 # which says whether that value is equal on all replicas.
 Check = Generator[Sequence[object], Sequence[bool], None]
 
 
-def listed(names: Collection[str], most: int = 3) -> str:
+def listed(names: Collection[str]) -> str:
     """Quotes the first few names for a message."""
-    more = f" and {len(names) - most} more" if len(names) > most else ""
-    return ", ".join(f"'{name}'" for name in list(names)[:most]) + more
-
-
-def checksum(tensor: torch.Tensor) -> torch.Tensor:
-    """Sums the tensor's bit patterns as integers, so the order of addition does not matter. The
-    checksum of a checksum is the same value."""
-    bits = local(tensor).detach()
-    bits = torch.view_as_real(bits) if bits.is_complex() else bits
-    bits = bits.view(_INTEGERS.get(bits.element_size(), torch.int64))
-    return bits.sum(dtype=bits.dtype)
+    more = f" and {len(names) - _LISTED} more" if len(names) > _LISTED else ""
+    return ", ".join(f"'{name}'" for name in list(names)[:_LISTED]) + more
 
 
 def checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int]:
@@ -141,7 +133,7 @@ class Audit:
         self._due, self.needs_repair, self._suspects_weights = True, False, False
         self.has_run_out = False
         self._differences: torch.Tensor | None = None
-        self._unread: deque[tuple[torch.Tensor, torch.cuda.Event]] = deque()
+        self._flags, self._agreements = Posts(READ_LAG), 0
 
     @property
     def may_wait(self) -> bool:
@@ -182,7 +174,6 @@ class Audit:
         buffers that differ. `gradients` may hold checksums in place of freed gradients. Raises
         RuntimeError if the weights differ, unless a regroup will see to it that each `is_repaired`.
         """
-        self.expect_buffers()
         self._due = self.is_next_due()
         self._steps += 1
         if self._due:
@@ -211,7 +202,12 @@ class Audit:
         """Takes a step's all-reduced message, without waiting for the device. If the weights or the
         hyperparameters differ, it asks for an audit."""
         differences = agreement.differences()
-        self._note_flag(agreement.weights_differ() | differences.any())
+        differ = agreement.weights_differ() | differences.any()
+        self._flags.post(self._agreements, differ.reshape(1))
+        self._suspects_weights |= any(
+            self._flags.read(self._agreements - READ_LAG * differ.is_cuda)
+        )
+        self._agreements += 1
         self._add_differences(differences)
 
     def _add_differences(self, differences: torch.Tensor) -> None:
@@ -225,8 +221,7 @@ class Audit:
         differences, self._differences = self._differences, None
         if differences is None or not (found := differing(differences)):
             return
-        self._suspects_weights = False
-        self._unread.clear()
+        self._suspects_weights, self._flags = False, Posts(READ_LAG)
         option, group = found[0]
         if option == DIVISION:
             raise RuntimeError(
@@ -239,21 +234,6 @@ class Audit:
             f"scape: {option}{where} differs between ranks; set it alike on all of them, and give "
             "a scheduler that follows the loss the mean over the ranks"
         )
-
-    def _note_flag(self, differ: torch.Tensor) -> None:
-        if differ.is_cuda:
-            if len(self._unread) < READ_LAG:
-                with torch.inference_mode(False):
-                    flag = torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=True)
-                copied = torch.cuda.Event()
-            else:
-                flag, copied = self._unread.popleft()
-                copied.synchronize()
-            self._suspects_weights |= bool(flag)
-            self._unread.append((flag.copy_(differ, non_blocking=True), copied))
-            copied.record()
-        else:
-            self._suspects_weights |= bool(differ)
 
     def check_rank_local(self, parameters: Sequence[Parameter]) -> None:
         """Collective. Warns if these rank-local parameters are equal on all ranks, which suggests
@@ -490,7 +470,8 @@ class Audit:
         return [] if self._same(group, own) else self._keys_apart(group, own)
 
     def _keys_apart(self, group: dist.ProcessGroup | None, own: Mapping[str, object]) -> list[str]:
-        """The keys whose values differ between the ranks and are OFFLOADED on none."""
+        """Collective. Returns the keys whose values differ between the ranks. It leaves out a
+        tensor that some rank has offloaded, since that one cannot be compared."""
         every = objects_of(group, own)
         keys = dict.fromkeys(key for values in every for key in values)
         found = {key: {values.get(key) for values in every} for key in keys}

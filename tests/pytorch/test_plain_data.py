@@ -20,7 +20,7 @@ from scape._comm.communicator import Communicator
 from scape._comm.host import mailbox
 from scape._comm.journal import Started
 from scape._state.geometry import Layout
-from scape._step.life_cycle import Status
+from scape._step.replica import Status
 
 VALUES = [
     [None, True, -(1 << 70), -0.0, float("nan"), float("inf"), "\udc80é", b"", b"\0\xff"],

@@ -7,9 +7,8 @@ from typing import Any, Iterable
 import torch
 
 from ._step import health
-from ._step.backward import any_hooks
 from ._torch.internals import HookedGradScaler
-from ._watch import loss_scale
+from ._watch import loss_scale, torch_guards
 from .optimizer import SparseOptimizer
 
 
@@ -29,7 +28,7 @@ class GradScaler(HookedGradScaler):
     def scale(self, outputs: Any) -> Any:
         if self.is_enabled():
             health.note_loss(self, outputs)
-        if not (self.is_enabled() and any_hooks()):
+        if not (self.is_enabled() and torch_guards.consumers):
             return super().scale(outputs)
         if isinstance(outputs, Iterable) and not torch.is_tensor(outputs):
             each = map(self.scale, outputs)

@@ -18,13 +18,13 @@ from ._model.plain_sharding import ByGroup, PlainSharding
 from ._model.rank_local import RankLocal
 from ._model.recipe import Recipe, describe, fit_to_groups, options_of
 from ._model.selection import Entry, entries_of
-from ._optimizer import delivery, recipe_parts
+from ._optimizer import delivery
 from ._optimizer.averaging import add_second_optimizer
 from ._optimizer.checkpointer import Checkpointer
 from ._optimizer.full_state import extend_full_state_dict
 from ._optimizer.join_hook import Hook
 from ._optimizer.micro_batches import MicroBatches
-from ._optimizer.parameter_change import train_new_parameters
+from ._optimizer.parameter_change import match_followers, train_new_parameters
 from ._optimizer.regrouper import Regrouper
 from ._optimizer.training import Training, on_own_device
 from ._state.adamw import export_state
@@ -271,7 +271,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         self._micro_batches = MicroBatches(self._training)
         self._checkpointer = Checkpointer(self._training, self._regrouper.note_loaded)
         self._training.build(process_group)
-        recipe_parts.match_followers(self._training)
+        match_followers(self._training)
         extend_default_planner()
         extend_full_state_dict()
         guard_torch_save()

@@ -139,10 +139,6 @@ def charge(sent: Cost, phases: Phases, nodes: int, ranks_per_node: int, on_gpu: 
     return sent._replace(pack=pack, update=update, select=select, shard=shard)
 
 
-def _scaled(seconds: float, fixed: float, factor: float) -> float:
-    return seconds + max(seconds - fixed, 0) * (factor - 1)
-
-
 def sparse_costs(job: Job, parameters: int, formats: Sequence[Format]) -> dict[Format, Cost]:
     """Collective. Estimates a step's traffic and compute time for each format. To separate value
     bytes from mask bytes, it also measures each format at density 1, which sends no mask.
@@ -178,4 +174,5 @@ def dense_seconds(job: Job, parameters: int) -> float:
         return min(times)
 
     length = min(parameters, TIMED[job.device.type])
-    return job.largest([_scaled(shortest(length), shortest(TINY), parameters / length)])[0]
+    seconds, fixed = shortest(length), shortest(TINY)
+    return job.largest([seconds + max(seconds - fixed, 0) * (parameters / length - 1)])[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from dataclasses import fields
 from typing import Any
 
 import torch
@@ -79,22 +80,8 @@ def compare(
         RuntimeError: if a rank dies, or a function raises. A function's TypeError or ValueError
             stays one. The message has the rank's traceback, where your script is <dynamic-code>.
     """
-    job = Job(
-        model=model,
-        batches=batches,
-        loss=loss,
-        optimizer=optimizer,
-        steps=steps,
-        validation=validation,
-        schedule=schedule,
-        max_grad_norm=max_grad_norm,
-        before_step=before_step,
-        options={} if options is None else options,
-        seeds=seeds,
-        ranks=ranks,
-        evaluations=evaluations,
-        device=device_of(device),
-    )
+    given = {**locals(), "options": {} if options is None else options, "device": device_of(device)}
+    job = Job(**{field.name: given[field.name] for field in fields(Job)})
     trained, validated = defaultdict(list), defaultdict(list)
     ends = job.evaluated_steps()
     with running(job) as processes:

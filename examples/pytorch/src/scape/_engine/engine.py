@@ -213,13 +213,9 @@ class Engine:
         self._replace(self.boundaries)
         self.has_moved = False
 
-    @property
-    def stages_residual(self) -> bool:
-        """Whether the error-feedback residual is offloaded from the GPU to host memory."""
-        return bool(self._residual.device != self.steps.device)
-
     def clear_residual(self, elements: slice) -> None:
-        if self.stages_residual:  # A step on the GPU may still be writing the residual.
+        # A step on the GPU may still be writing a residual that is offloaded to host memory.
+        if self._residual.device != self.steps.device:
             torch.cuda.current_stream().synchronize()
         self._residual[elements] = 0
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate
 from typing import Any, NamedTuple
@@ -75,8 +75,8 @@ def _distinct(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
 class ParameterSet:
     """Parameters that one engine trains. Methods identify them by their index in `parameters`.
 
-    An engine with buckets gets its gradients from a GradientQueue, which calls begin(),
-    add_gradients(), complete_from() and select(). One without them gets those that collect() finds.
+    An engine with buckets gets its gradients from a GradientQueue, between begin() and select().
+    One without them gets those that collect() finds.
 
     Attributes:
         gradients: this rank's own, from collect() to update(); empty tensors stand for zeros.
@@ -175,10 +175,6 @@ class ParameterSet:
         copy_from_first(replicas, self.comm.group, self._within, map(elements, weights))
         self.table.write_back(weights, after_step=False)
 
-    def replace(self, i: int, tensor: torch.Tensor) -> None:
-        """Puts another tensor of the same kind in a parameter's place."""
-        self.parameters[i].tensor = tensor
-
     def spans(self, groups: Sequence[Settings]) -> list[Span]:
         spans = []
         for p, length, found in zip(self.parameters, self._lengths, self._matrices):
@@ -234,14 +230,6 @@ class ParameterSet:
         offsets = [0, *accumulate(p.length for p in self.parameters[:-1])]
         return {0, *(bisect_right(offsets, begin) - 1 for begin in begins)}
 
-    def add_gradients(self, gradients: Mapping[int, torch.Tensor]) -> None:
-        self.engine.add_gradients(gradients)
-
-    def complete_from(self, first: int) -> None:
-        """Collective. Sends the buckets that are complete once all parameters from `first` on have
-        their gradients. Call it for each index of firsts(), in descending order."""
-        self.engine.core.complete_from(first, self.engine.stream())
-
     def select(self) -> None:
         """Collective. Selects the next masks, which ends a step of an engine with buckets."""
         self.engine.core.select(self.engine.stream())
@@ -282,7 +270,7 @@ class ParameterSet:
         """Passes the weights and gradients to the engine, which checks for Inf and NaN.
 
         `may_send` lets the engine start sending early. The caller then promises that nothing uses
-        the process group or the skip flag before reduce().
+        the process group or the skip flag before the engine's reduce().
         """
         self._whole = self.table.weights()
         for gradient in self._negated:
@@ -291,11 +279,8 @@ class ParameterSet:
         addresses = [gradient.data_ptr() for gradient in self.gradients] or [0] * len(weights)
         self.engine.core.check(weights, addresses, self.engine.stream(), may_send)
 
-    def reduce(self) -> None:
-        self.engine.core.reduce(self.engine.stream())
-
     def count_step(self, used: torch.Tensor, used_here: Sequence[bool]) -> None:
-        """Call it after reduce(), once `nonfinite` is final. `used` marks the parameters with a
+        """Call it once `nonfinite` is final. `used` marks the parameters with a
         gradient on any rank. For the others the step does not count, as with torch.optim."""
         engine = self.engine
         engine.settings[:, 3] = used

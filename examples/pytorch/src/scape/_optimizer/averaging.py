@@ -9,7 +9,7 @@ from .._model.parameters import local
 from .._model.storage import expect_present
 from .._step.second_optimizer import SecondOptimizer, named_parameters
 from .._watch.audit import listed
-from . import recipe_parts
+from .parameter_change import can_leave_delay_off, leave_delay_off
 from .training import Training
 
 
@@ -17,7 +17,7 @@ def add_second_optimizer(
     training: Training, optimizer: torch.optim.Optimizer, is_sparse: bool
 ) -> None:
     """Collective. `is_sparse` says that `optimizer` is one of scape's, which is refused."""
-    if not recipe_parts.can_leave_delay_off(training):
+    if not can_leave_delay_off(training):
         raise ValueError(
             "scape: average_gradients() waits for the network in every step, and needs that "
             "step's norm and decision to skip, so it does not work with delay"
@@ -40,7 +40,7 @@ def add_second_optimizer(
     for p, name in named_parameters(optimizer, model).items():
         if p not in own:
             expect_present(p, name)
-    recipe_parts.leave_delay_off(training, "average_gradients() waits in every step")
+    leave_delay_off(training, "average_gradients() waits in every step")
     training.replica.copy_from_first(local(p) for p in theirs if p not in own)
     factor = training.options.gradient_divide_factor or replicas.size
     training.replica.add_second(SecondOptimizer(optimizer, replicas, own, factor, model))

@@ -81,8 +81,7 @@ def _own_facts(training: Training) -> dict[str, Any]:
     facts["the number of parameter groups"] = len(training.optimizer.param_groups)
     facts["the place within its replica"] = training.replica.parts.position()
     facts.update(training.inventory.facts())
-    synced = (p for each in training.replica.parameter_sets for p in each.parameters)
-    for i, p in enumerate(p for p in synced if not p.is_stand_in):
+    for i, p in enumerate(p for p in training.replica.synced if not p.is_stand_in):
         where = f"in group {p.group}" if p.listed else "in no group"
         facts[f"parameter '{p.saved_name}'"] = f"number {i} of the layout, {where}"
     return facts

@@ -11,7 +11,7 @@ import torch
 
 from .._comm.collectives import maximum_over
 from .._state.in_flight import edit_flags
-from .._step.life_cycle import Status
+from .._step.replica import Status
 from .._step.worker import expect_no_capture
 from .._watch.weight_sample import Slot
 from .training import Training, on_own_device

@@ -70,10 +70,37 @@ def _add(training: Training, new: list[torch.Tensor]) -> None:
 
 @torch.no_grad()  # type: ignore[untyped-decorator]
 @on_own_device
-def change_options(training: Training, options: Options) -> None:
+def _change_options(training: Training, options: Options) -> None:
     """Collective. Continues with other options, and applies a delayed step in flight."""
     training.settle("a change of the recipe's options")
     _continue_with(training, tensors_with_state(training), options)
+
+
+def can_leave_delay_off(training: Training) -> bool:
+    """Whether the script has asked for a delay in none of the optimizers that share the step."""
+    return all(recipe.can_do_without(each.options, "delay") for each in _sharing_step(training))
+
+
+def leave_delay_off(training: Training, why: str) -> None:
+    """Collective. Turns the delay off in all optimizers that share the step, and keeps their
+    state."""
+    for each in _sharing_step(training):
+        options = recipe.without(each.options, {"delay": why})
+        if options.delay == each.options.delay:
+            each.options = options
+        else:
+            _change_options(each, options)
+
+
+def match_followers(training: Training) -> None:
+    """Collective. Turns the delay off in the optimizers of `also_steps` if `training` has none."""
+    if not training.options.delay and any(other.options.delay for other in training.followers):
+        leave_delay_off(training, "an optimizer that shares its step goes without")
+
+
+def _sharing_step(training: Training) -> list[Training]:
+    first = training.leader or training
+    return [first, *first.followers]
 
 
 def _continue_with(training: Training, chosen: set[torch.Tensor], options: Options) -> None:

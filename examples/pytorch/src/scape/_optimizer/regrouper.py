@@ -35,9 +35,8 @@ from .._regroup.script import ScriptRoute, ScriptTransfer
 from .._state import saved_settings
 from .._step.delay import TailGroups
 from .._step.division import Shares
-from .._step.life_cycle import Status
 from .._step.private_parts import PrivateParts
-from .._step.replica import OwnGroups, Replica
+from .._step.replica import OwnGroups, Replica, Status
 from .._step.worker import expect_no_capture
 from .._watch import loss_scale
 from . import candidacy
@@ -248,8 +247,7 @@ class Regrouper:
         if new is None:
             self._pending = None
             for training in trainings:
-                training.replica.note_left()
-                training.has_state = False
+                training.replica.status, training.has_state = Status.LEFT, False
         else:
             self._take(new)
             join_failures(trainings, any(has_followers for _, has_followers in told))
@@ -474,7 +472,7 @@ class Regrouper:
         else:
             group = attempt.subgroup(ranks, device)
             (movers := Communicator(group, device)).connect(pairwise=True)
-            length = sum(p.length for s in training.replica.parameter_sets for p in s.parameters)
+            length = sum(p.length for p in training.replica.synced)
             if not movers.nccl:
                 prime(group, device, max(movers.gather_sizes(length)) // size, warms_up=False)
         lost: list[int] = []
@@ -486,8 +484,7 @@ class Regrouper:
             lost, count = transfer.move_replica(comm, replica, old, roster.claim, notes)
             received += count
         elif replica is not None:
-            for parameter_set in replica.parameter_sets:
-                parameter_set.broadcast_weights(replica.replicas)
+            replica.broadcast_weights()
 
         # Frozen parameters are copied only if new ranks join. Buffers are always copied, because
         # any forward pass may change them.
@@ -519,7 +516,7 @@ class Regrouper:
             replica.set_shares(Shares())
             training.attendance = None
             replica.audit.succeed(training.replica.audit, replica.calls)
-            replica.local.use(replica.replicas)
+            replica.local.replicas = replica.replicas
             training.use(replica)
             if training.hooks is not None:
                 training.hooks.end_passes()

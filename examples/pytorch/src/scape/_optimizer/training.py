@@ -395,7 +395,9 @@ class Training:
             new.succeed(old)
             if old.regrouped:
                 new.overlap_masks = old.overlap_masks
-        new.start(self.options.for_engine(self.optimizer.max_grad_norm), self.settings())
+        engine = self.options.for_engine(self.optimizer.max_grad_norm)
+        new.start_engines(engine, self.settings(), primes=True)
+        new.broadcast_weights()
         self.use(new)
 
     def use(self, replica: Replica) -> None:
@@ -403,7 +405,7 @@ class Training:
         if replica.queue is not None:
             replica.queue.observers = self.observers
         self.parameters = [p for p in (*self.inventory.synced, *own) if not p.is_stand_in]
-        self.tracker = GroupTracker(self.optimizer.param_groups, replica.parameter_sets, own)
+        self.tracker = GroupTracker(self.optimizer.param_groups, replica.synced, own)
 
     def attach(self, has_state: bool) -> None:
         """Gives each parameter its hook and its entry in `opt.state`. The moments are sharded, so

@@ -321,7 +321,3 @@ def displace_others(own: BackwardHooks | None, tensors: Iterable[torch.Tensor]) 
         hooks = torch_guards.consumer_of.get(id(tensor))
         if isinstance(hooks, BackwardHooks) and hooks is not own:
             hooks.displace()
-
-
-def any_hooks() -> bool:
-    return bool(torch_guards.consumers)

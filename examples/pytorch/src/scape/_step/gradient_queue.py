@@ -431,9 +431,9 @@ class GradientQueue:
         # of the buckets, and all ranks must issue them in the same order.
         with explain_errors(), self._grouping.together(unless=self._has_nodes):
             for parameter_set, gradients in by_set.items():
-                parameter_set.add_gradients(gradients)
+                parameter_set.engine.add_gradients(gradients)
             for parameter_set, i in map(self._slots.__getitem__, firsts):
-                parameter_set.complete_from(i)
+                parameter_set.engine.core.complete_from(i, parameter_set.engine.stream())
 
     def _select(self, wait_for_masks: bool) -> None:
         with explain_errors():

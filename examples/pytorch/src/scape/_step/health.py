@@ -35,7 +35,7 @@ def note_loss(scaler: object, loss: object) -> None:
 
 
 def _synced(replica: Replica) -> list[Parameter]:
-    return [p for each in replica.parameter_sets for p in each.parameters if not p.is_stand_in]
+    return [p for p in replica.synced if not p.is_stand_in]
 
 
 class Health:

@@ -32,14 +32,10 @@ class LocalOptimizer:
     def __init__(
         self, parameters: list[Parameter], rank_local: RankLocal, rule: str, replicas: Communicator
     ) -> None:
-        self.parameters, self.rank_local, self._replicas = parameters, rank_local, replicas
+        self.parameters, self.rank_local, self.replicas = parameters, rank_local, replicas
         self._keeps_second_moment = rule == "adamw"
         self.state = {p: self._zero_state(p.tensor) for p in parameters}
         self._packed = {p: p.packed() for p in parameters}
-
-    def use(self, replicas: Communicator) -> None:
-        """Switches to the new communicator after a regroup."""
-        self._replicas = replicas
 
     def _zero_state(self, tensor: torch.Tensor) -> State:
         names = ["exp_avg"]
@@ -53,7 +49,7 @@ class LocalOptimizer:
 
     def expect_unchanged(self) -> None:
         """Raises RuntimeError unless step() can use the parameters that have a gradient."""
-        device = self._replicas.memory.device
+        device = self.replicas.memory.device
         for p in self.with_gradient():
             expect_like(p.tensor, self._packed[p], f"parameter '{p.name}'")
             if p.tensor.device != device:
@@ -71,17 +67,17 @@ class LocalOptimizer:
         """The squared norm of this rank's gradients, as one float64."""
         self.expect_gradients()
         gradients = (p.tensor.grad.to_dense() for p in self.with_gradient())
-        device = self._replicas.memory.device
+        device = self.replicas.memory.device
         norms = [torch.linalg.vector_norm(g, dtype=torch.float32).to(device) for g in gradients]
         if not norms:
-            return self._replicas.memory.new_zeros(1, dtype=torch.float64)
+            return self.replicas.memory.new_zeros(1, dtype=torch.float64)
         return torch.stack(norms).double().square().sum(0, keepdim=True)
 
     def square(self, scale: torch.Tensor | None) -> torch.Tensor:
         """Collective. Sums own_square() over the ranks, and removes the loss scale `scale`."""
         square = self.own_square()
-        self._replicas.received += 2 * square.nbytes
-        sum_over(self._replicas.group, square)
+        self.replicas.received += 2 * square.nbytes
+        sum_over(self.replicas.group, square)
         return square if scale is None else square / scale / scale
 
     def step(

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -38,7 +39,6 @@ from .._watch.edits import Edits
 from .delay import Delay, TailGroups
 from .division import Pace, Shares
 from .gradient_queue import GradientQueue
-from .life_cycle import Status
 from .link_follower import LinkFollower
 from .local_optimizer import LocalOptimizer
 from .private_parts import PrivateParts
@@ -75,6 +75,16 @@ def _release(
                 parameter_set.engine.core.wait_for_masks(stream.cuda_stream)
 
 
+class Status(Enum):
+    """A stopped Replica never runs again; regroup() makes a new one."""
+
+    RUNNING = auto()  # In every other status, the optimizer can only save or regroup.
+    FAILED = auto()  # a step was cut short, and its workers may still be running
+    STOPPED_AFTER_FAILURE = auto()
+    STOPPED = auto()  # regroup() has stopped the replica between two steps.
+    LEFT = auto()  # regroup(leave=True) has handed the state over
+
+
 class OwnGroups(NamedTuple):
     """The process groups that an optimizer has to itself, where it needs them."""
 
@@ -99,9 +109,10 @@ class SaveCache:
 class Replica:
     """The part of an optimizer that depends on the set of ranks: groups, workers and engines.
 
-    The constructor, start(), begin(), set_ramp_steps() and any_rank() are collective.
+    The constructor, begin(), set_ramp_steps() and any_rank() are collective.
 
     Attributes:
+        synced: the parameters of all sets, set by set.
         queue: gives the engines their gradients, if they have buckets.
         comm: the first parameter set's communicator, which also carries the StepAgreement.
         checks_waits: whether the host sees a failed collective before anything uses its result.
@@ -156,6 +167,7 @@ class Replica:
             ParameterSet(members, between, self.within, options.buckets, divisor, parts.meshes)
             for members in sort_into_sets(parameters, order)
         ]
+        self.synced: list[Parameter] = [p for each in self.parameter_sets for p in each.parameters]
         self.pace: Pace = Pace(device)
         self.link = LinkFollower(options) if options.least_density else None
         self.schedule: ScheduleWatch = ScheduleWatch()
@@ -179,9 +191,8 @@ class Replica:
             self._to_abort = [g for g in filter(None, used) if carrier(g, device) != HOST]
             aborts.fail_together(self, self._to_abort)
 
-    def start(self, options: dict[str, Any], settings: Sequence[Settings]) -> None:
-        """Makes the engines, and gives all ranks rank 0's weights."""
-        self.start_engines(options, settings, primes=True)
+    def broadcast_weights(self) -> None:
+        """Collective. Gives all ranks rank 0's weights."""
         for parameter_set in self.parameter_sets:
             parameter_set.broadcast_weights(self.replicas)
 
@@ -205,7 +216,7 @@ class Replica:
         """Collective. Connects the groups and makes the engines. `primes` warms up the network
         links first, which a regroup omits because its state transfer does the same."""
         self.comm.connect(pairwise=True, direct=True)
-        length = sum(p.length for each in self.parameter_sets for p in each.parameters)
+        length = sum(p.length for p in self.synced)
         prime(self.comm.group, self.comm.carrier, length // self.ranks_per_node, primes)
         if self.within is not None:
             within = Communicator(self.within, self.comm.memory.device)
@@ -347,9 +358,6 @@ class Replica:
         if not self.replicas.nccl:
             self._join_group = weakref.ref(self.replicas.group or dist.group.WORLD)
 
-    def note_left(self) -> None:
-        self.status = self.status.then(Status.LEFT)
-
     def note_failure(self, error: Exception | None, close: bool = True) -> None:
         """Marks the replica as failed.
 
@@ -363,7 +371,7 @@ class Replica:
             return
         if not self.interrupted and error is not None:
             self._failure = str(error)
-        self.status = self.status.then(Status.FAILED)
+        self.status = Status.FAILED
         if self.queue is not None:
             self.queue.failure = self._failure
         for group in self._to_abort if close and error is not None else ():
@@ -387,9 +395,8 @@ class Replica:
         communication. The engines keep their state."""
         if self.status not in (Status.RUNNING, Status.FAILED):
             return
-        stopped = Status.STOPPED_AFTER_FAILURE if self.has_failed else Status.STOPPED
-        self.status, delay = self.status.then(stopped), self.delay
-        engines, self._to_abort = self._engines(), []
+        self.status = Status.STOPPED_AFTER_FAILURE if self.has_failed else Status.STOPPED
+        delay, engines, self._to_abort = self.delay, self._engines(), []
         aborts.fail_together(self, ())
         # After a failure, the state can be trusted only if waits report errors. Otherwise kernels
         # may still be waiting for a lost rank, or may have used data that never arrived.

@@ -189,7 +189,7 @@ class _Step:
         running = [self.flush or group.lr > 0 for group in self._settings]
         moves = [
             p.is_stand_in or ((has or (p.listed and p.tensor.requires_grad)) and running[p.group])
-            for p, has in zip((p for each in self._sets for p in each.parameters), self._used)
+            for p, has in zip(replica.synced, self._used)
         ]
         device, request = replica.comm.memory.device, replica.change_request()
         agreement = StepAgreement(
@@ -236,8 +236,8 @@ class _Step:
     def receive(self) -> None:
         """Waits for everything that decides whether to skip the step. With buckets, this includes
         the reduced gradients."""
-        for parameter_set in () if self._queue is None else self._sets:
-            parameter_set.reduce()
+        for engine in () if self._queue is None else self.engines:
+            engine.core.reduce(engine.stream())
         self._wait_for_agreement()
         self.replica.note_agreement(self._agreement)
         self._skip_if_damaged()
@@ -250,8 +250,8 @@ class _Step:
         sparse reduce-scatter, which had to wait for that decision."""
         for second in self._others:
             second.note_step(self.engines[0].nonfinite)
-        for parameter_set in self._sets if self._queue is None else ():
-            parameter_set.reduce()
+        for engine in self.engines if self._queue is None else ():
+            engine.core.reduce(engine.stream())
 
     def count_call(self) -> None:
         self.replica.calls += 1

@@ -8,7 +8,6 @@ from typing import Any
 
 import torch
 
-from .._engine.parameter_set import ParameterSet
 from .._model.parallel import describe, split_ranks
 from .._model.parameters import Parameter
 
@@ -23,14 +22,10 @@ class GroupTracker:
     """Remembers which parameters `param_groups` lists, in order to detect a script's changes."""
 
     def __init__(
-        self, groups: Groups, parameter_sets: Sequence[ParameterSet], local: Sequence[Parameter]
+        self, groups: Groups, synced: Sequence[Parameter], local: Sequence[Parameter]
     ) -> None:
         """`local` are the rank-local parameters."""
-        self._parameter_sets = parameter_sets
-        self._parameters = [
-            *(p for parameter_set in parameter_sets for p in parameter_set.parameters),
-            *local,
-        ]
+        self._synced, self._parameters = synced, [*synced, *local]
         self._remember(groups)
 
     def new_tensors(self) -> list[torch.Tensor]:
@@ -46,9 +41,7 @@ class GroupTracker:
         """
         if [[*map(id, group["params"])] for group in groups] == self._ids:
             return None
-        places = {
-            p.tensor: (b, i) for b in self._parameter_sets for i, p in enumerate(b.parameters)
-        }
+        synced = {p.tensor: p for p in self._synced}
         group_of = {p: g for g, group in enumerate(groups) for p in group["params"]}
         known, replacements = {*(p.tensor for p in self._parameters), *self._untrained}, []
         for g, group in enumerate(groups):
@@ -57,16 +50,14 @@ class GroupTracker:
                 if new in known or not new.requires_grad:
                     continue
                 old = before[i] if i < len(before) else None
-                if old is None or old not in places or old in group_of:
+                if old is None or old not in synced or old in group_of:
                     continue
-                parameter_set, index = places[old]
                 if _kind(old) != _kind(new):
-                    name = parameter_set.parameters[index].name
-                    return f"the replacement of parameter '{name}'"
-                replacements.append((parameter_set, index, new))
+                    return f"the replacement of parameter '{synced[old].name}'"
+                replacements.append((synced[old], new))
                 known.add(new)
-        for parameter_set, index, new in replacements:
-            parameter_set.replace(index, new)
+        for p, new in replacements:
+            p.tensor = new
         for p in self._parameters:
             p.listed = p.tensor in group_of
             p.group = group_of.get(p.tensor, min(p.group, len(groups) - 1))

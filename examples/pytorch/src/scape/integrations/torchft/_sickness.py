@@ -23,13 +23,6 @@ def why_dropped(optimizer: SparseOptimizer) -> str:
     return dropped
 
 
-def dropped_error(reason: str) -> RuntimeError:
-    return RuntimeError(
-        f"scape: this replica is dropped: {reason}. Check its device and its data before you start "
-        "it again"
-    )
-
-
 def log_notes(notes: Mapping[int, str], names: Sequence[str], width: int) -> None:
     """Logs the faults that a regroup found, with the name of each affected replica. `notes` maps
     ranks to their faults, and each replica has `width` consecutive ranks."""

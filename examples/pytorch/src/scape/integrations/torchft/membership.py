@@ -26,7 +26,7 @@ from . import _open_files, _sickness, network
 from ._history import History
 from ._objects import Stateful
 from .delegate import Delegate, Ended, Offer
-from .replica import CutRelay, from_first_rank, of_all_ranks
+from .replica import CutRelay, of_all_ranks
 
 TOTAL = "the total of steps()"
 # How long the first rank waits for a new group before it syncs with the replica's other ranks
@@ -169,7 +169,7 @@ class Membership:
                 )
             except ConnectionError as e:
                 error = e
-        if (text := from_first_rank(error and str(error))) is not None:
+        if (text := of_all_ranks(error and str(error))[0]) is not None:
             raise error or ConnectionError(text)
         self._relay.start()
         _frameworks.watch_membership(optimizer, self._wants_change)
@@ -273,7 +273,10 @@ class Membership:
             self._state.settle()
             self.close()
             if dropped:
-                raise _sickness.dropped_error(dropped)
+                raise RuntimeError(
+                    f"scape: this replica is dropped: {dropped}. Check its device and its data "
+                    "before you start it again"
+                )
         elif not changed:
             self._set_finished(True)
             self._state.note_loop_ended()

@@ -31,11 +31,6 @@ def of_all_ranks(own: T) -> list[T]:
         ) from error
 
 
-def from_first_rank(own: T) -> T:
-    """Returns rank 0's value of `own`. Collective within the replica."""
-    return of_all_ranks(own)[0]
-
-
 class CutRelay:
     """Makes all ranks of a replica close their cross-replica groups when rank 0 closes its own.
 
@@ -45,7 +40,7 @@ class CutRelay:
 
     def __init__(self) -> None:
         """All ranks of the replica must construct the relay together."""
-        self._key = from_first_rank(f"scape/cut/{secrets.token_hex(8)}")
+        self._key = of_all_ranks(f"scape/cut/{secrets.token_hex(8)}")[0]
         self._store: dist.Store | None = None
         self._lifelines: dict[int, _frameworks.Lifeline] = {}
         self._closed = threading.Event()

@@ -35,11 +35,6 @@ def allow_direct(group: dist.ProcessGroup | None, machines: Sequence[str]) -> No
     _machines[group or dist.group.WORLD] = len(set(machines))
 
 
-def spans_machines(group: dist.ProcessGroup) -> bool:
-    """Whether allow_direct() has found the group's ranks on several machines."""
-    return _machines.get(group, 1) > 1
-
-
 def is_direct(group: dist.ProcessGroup | None, total_bytes: int) -> bool:
     count = _machines.get(group := group or dist.group.WORLD)
     return count is not None and (total_bytes <= SHORT_BYTES or count == group.size())

@@ -20,7 +20,6 @@ import torch.distributed as dist
 
 from .._comm import launch_order
 from .._comm.communicator import Communicator, explain_errors
-from .._comm.kernel_watch import KernelWatch
 from .._comm.lifeline import PeerError
 from .._comm.private_groups import PrivateGroups
 from .._comm.through_first import ThroughFirst
@@ -100,7 +99,6 @@ class Delay:
 
     Attributes:
         worker: runs the tails. Optimizers that share a step use the first one's.
-        watch: times the tails on NCCL.
         agreement: the StepAgreement of the step in flight.
         has_arrived: whether the tail of the step in flight has ended, without an error.
         sent: the outcome of the last delayed step, once its tail has ended.
@@ -127,7 +125,6 @@ class Delay:
         self.sent_bytes = self.delivered_bytes = self._calls = 0
         self._started: dict[Communicator, torch.Tensor | None] = {}
         self._warning: weakref.finalize[[int], Delay] | None = None
-        self.watch = KernelWatch(groups.replicas.between, device)
         launch_order.warn_under_delay(groups.replicas.between, device)
 
     def start_maximum(self, values: torch.Tensor) -> Communicator:

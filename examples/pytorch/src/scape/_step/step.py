@@ -68,8 +68,6 @@ def take_step(
         replica.edits.after_step()
         replica.end_shares()
     replicas[0].end_call()
-    if replicas[0].delay is not None:
-        replicas[0].delay.watch.check()
 
 
 def _expect_usable(replica: Replica, flush: bool, alone: bool) -> None:
@@ -492,7 +490,7 @@ def _start_tail(steps: Sequence[_Step]) -> None:
     worker = steps[0].delay.worker
     with named("hand_over"):
         have_copies = [step.hand_over(worker) for step in steps]
-    worker.submit(partial(steps[0].delay.watch.run, partial(_run_tail, steps)))
+    worker.submit(partial(_run_tail, steps))
     if not all(have_copies):
         steps[0].replica.join()
 

@@ -6,8 +6,6 @@ optimizer's parts through training_of(), replica_of() and checkpointer_of(). The
 what several integrations do alike. Imports of the form `x as x` are re-exported for them.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable
 from datetime import timedelta

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Formats the predicted step times and memory use, and the resulting recommendation."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The command line, and the launcher's environment variables."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

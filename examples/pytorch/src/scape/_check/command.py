@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The check's stages, in order. Rank 0 prints each result as soon as it has it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from textwrap import indent

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The process groups for the measurements, arranged like those of an optimizer."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Compares the memory that training needs on each rank with the memory that is free."""
 
-from __future__ import annotations
-
 import math
 import re
 from contextlib import suppress

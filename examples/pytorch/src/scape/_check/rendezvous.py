@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds and probes the other ranks before creating a process group, which would hang on a fault."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

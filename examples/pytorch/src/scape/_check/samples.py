@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Runs the real optimizers on a small sample model, and extrapolates their traffic and times."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections import defaultdict

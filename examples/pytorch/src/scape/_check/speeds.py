@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Compares the ranks' compute speeds, and predicts what micro_batches() gains from them."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import time

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Times a GPU's matmuls alone, and beside a transfer over NCCL and through the host."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Terminates all ranks at the first fault, even those blocked in gloo, NCCL or the store."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Aborts an optimizer's NCCL groups when one fails, so that no other rank waits for this one."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable, Iterator
 from functools import partial

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Dense all-reduces, started as DistributedDataParallel does, for `scape.check` to time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -6,8 +6,6 @@ A channel serves its peers in batches, and each batch costs a one-way latency. T
 those of the C++ header detail/comm/channel_count.hpp, which explains them.
 """
 
-from __future__ import annotations
-
 import math
 import time
 import warnings

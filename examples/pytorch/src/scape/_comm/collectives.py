@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The small blocking collectives. A failure is a RuntimeError that names its likely cause."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial, reduce
 from typing import Any, TypeVar

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Ends a backend's connections from any thread, and asks NCCL for errors."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import threading

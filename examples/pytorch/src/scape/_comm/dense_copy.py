@@ -6,8 +6,6 @@ the source sends every byte once: each target gets a part, and passes it on to t
 With nodes, each rank of a node does that for its slice, and the node then shares the slices.
 """
 
-from __future__ import annotations
-
 import operator
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Prepares scape's own threads for CUDA calls beside the trainer's."""
 
-from __future__ import annotations
-
 import torch
 
 from .. import _core

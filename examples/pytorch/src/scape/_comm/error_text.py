@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Quotes one error message within another, so that the result has a single "scape" prefix."""
 
-from __future__ import annotations
-
 import re
 
 # Python's messages begin with "scape: " or "scape, rank 1: ". Those of the C++ core begin with

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Decides whether an error means that a peer is lost, and explains it to the user."""
 
-from __future__ import annotations
-
 import re
 import traceback
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ With CUDA_DEVICE_MAX_CONNECTIONS=1 all streams share one hardware queue. A colle
 there for the one before it holds back the model's kernels, for as long as the link takes.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ traceback and the generator's frame. That cycle would keep a failed step's whole
 until the next garbage collection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial, wraps

@@ -6,8 +6,6 @@ with its position by SplitMix64's finalizer before the sum. The host has XXH64, 
 than those operations of torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Keeps the step's collectives from fragmenting the heap that holds the gradients."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

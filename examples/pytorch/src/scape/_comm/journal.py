@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Completes the collectives that only some ranks have started when a step is abandoned."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 

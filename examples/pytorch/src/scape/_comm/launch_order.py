@@ -4,8 +4,6 @@
 The C++ header detail/comm/nccl/launch_order.hpp explains why.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import warnings

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The dense collectives within a node and their memory, for the C++ hierarchy."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Tells the user of events that are no cause for a warning."""
 
-from __future__ import annotations
-
 import logging
 import sys
 

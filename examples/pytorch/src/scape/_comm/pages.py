@@ -2,8 +2,6 @@
 """Allocates large arrays in huge pages. With torch's small ones, the page faults of a new array
 take several times as long as filling it."""
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Sequence
 from contextlib import suppress

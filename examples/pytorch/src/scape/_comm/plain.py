@@ -6,8 +6,6 @@ with weights_only. A message without tensors is only the JSON text, which is far
 A node of the tree is a JSON scalar, or a list of a tag and that type's fields.
 """
 
-from __future__ import annotations
-
 import builtins
 import dataclasses
 import io

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Shows the progress of a long transfer, so that a slow link does not look like a hang."""
 
-from __future__ import annotations
-
 import time
 
 from .notices import announce

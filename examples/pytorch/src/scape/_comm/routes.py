@@ -5,8 +5,6 @@ With P ranks, a ring takes P - 1 one-way latencies, and direct sends take one. B
 data to each machine only once, and does not need a connection to every peer.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ Another thread may abort such a group at any time. If torch is in a collective o
 then, it uses the freed communicator, which corrupts the heap.
 """
 
-from __future__ import annotations
-
 import sys
 from datetime import timedelta
 from typing import Any

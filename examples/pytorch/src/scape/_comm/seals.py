@@ -6,8 +6,6 @@ So each message arrives in a separate buffer and ends with a seal, which combine
 sender and its sequence number in the group. The C++ engine seals its own messages.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from functools import cache

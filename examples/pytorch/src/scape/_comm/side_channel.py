@@ -5,8 +5,6 @@ They use gloo without a process group, so they stay usable after destroy_process
 failure closes no group that the optimizer needs.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Callable

@@ -12,8 +12,6 @@ torchft 0.2.0 and torch 2.16, on two ranks over loopback and a busy machine:
   their ranks. The hierarchy, the overlap and the delay need subgroups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any

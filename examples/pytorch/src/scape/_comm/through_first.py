@@ -5,8 +5,6 @@ All ranks must take part in every step, since none knows whether another needs t
 therefore exchange messages only with rank 0, instead of with every peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

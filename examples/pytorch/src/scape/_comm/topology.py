@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Divides the ranks into nodes, and makes the process groups within and between them."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import socket

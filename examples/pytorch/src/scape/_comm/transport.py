@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Tells whether a group's messages travel on the GPU, over NCCL, or through the host."""
 
-from __future__ import annotations
-
 import torch
 import torch.distributed as dist
 

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Waits for collectives such that a failure or the closing of the group interrupts the wait."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ which the caller can narrow at any time. As in LEDBAT (RFC 6817), the window als
 round trip grows, so other messages never find a long queue ahead of them.
 """
 
-from __future__ import annotations
-
 import math
 import mmap
 import time

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Draws a script's batches, and finds the tensors in them."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from typing import Any

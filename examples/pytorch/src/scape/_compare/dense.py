@@ -5,8 +5,6 @@ The wrapper itself fixes the trained parameters when it is made, so it could not
 that unfreezes some later.
 """
 
-from __future__ import annotations
-
 import torch
 import torch.distributed as dist
 from torch import nn

@@ -5,8 +5,6 @@ The ranks are new interpreters. A fork could not use CUDA once the script has, a
 spawn would run the script again and refuse lambdas. Threads would share torch's random generator.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

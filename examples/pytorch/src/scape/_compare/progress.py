@@ -4,8 +4,6 @@
 tqdm would leave a thread in the caller's process, and fix its start method for multiprocessing.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The program of one rank, which processes.py starts. It runs until its parent kills it."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import json

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Owns the C++ optimizer, and replaces it when the shards or the densities change."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Hierarchical sync of a parameter set: sets up the C++ hierarchy, and reports on it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -5,8 +5,6 @@ The option `buckets` counts "the engine's buckets": ranges of one set's elements
 as its gradients are complete.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

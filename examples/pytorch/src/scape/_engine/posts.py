@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Brings a few numbers of each step to the host, which reads them some steps later."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Copies a step's small tables to the device without waiting for it."""
 
-from __future__ import annotations
-
 import torch
 
 ASYNCHRONOUS_BYTES = 64_000  # CUDA may wait for the stream to copy more from pageable memory

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reads and validates the options of a parameter group."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple
 

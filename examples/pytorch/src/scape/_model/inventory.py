@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Sorts a model's tensors by what an optimizer does with them, and lists what ranks must share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

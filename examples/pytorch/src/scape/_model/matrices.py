@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Decides how damping interprets a parameter's memory as one or more matrices."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from enum import Enum, auto

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds the parameters and buffers of which every rank has its own, such as experts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import torch

@@ -9,8 +9,6 @@ A script that passes none of `recipe`, `damping` and `ramp_steps` gets the defau
 None, which has the recommended damping and sparsity warm-up, and nothing else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple

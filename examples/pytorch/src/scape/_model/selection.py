@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Resolves an argument that lists tensors as objects, by their modules, or by name."""
 
-from __future__ import annotations
-
 import glob
 from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase

@@ -5,8 +5,6 @@ FSDP and offloading free a tensor's storage and leave its shape. Reading such a 
 process, in torch's kernels as in scape's.
 """
 
-from __future__ import annotations
-
 import torch
 import torch.distributed as dist
 

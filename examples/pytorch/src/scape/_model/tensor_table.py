@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The weights and gradients that a step reads and writes: the model's own, where possible."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

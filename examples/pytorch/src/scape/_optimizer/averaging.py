@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Implements average_gradients(), which gives a second optimizer the ranks' mean gradient."""
 
-from __future__ import annotations
-
 import torch
 
 from .._model.parameters import local

@@ -2,8 +2,6 @@
 """What an optimizer and its `also_steps` report to the other ranks in a regroup, and the reasons
 why they may be unable to take part."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Saves and loads an optimizer's state. _state/format.py has the format."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext

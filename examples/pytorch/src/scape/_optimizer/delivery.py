@@ -5,8 +5,6 @@ The script cannot repeat its edits after a run's last update. So one rule holds 
 flush(): a tensor that the script has written to since the last step stays as it is.
 """
 
-from __future__ import annotations
-
 import torch
 
 from .._comm.collectives import maximum_over

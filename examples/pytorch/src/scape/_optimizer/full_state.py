@@ -2,8 +2,6 @@
 """Makes torch's get_state_dict(full_state_dict=True) return the state of all ranks, and lets
 set_state_dict load it."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any

@@ -7,8 +7,6 @@ each step, and use those of the active rank that has missed the fewest steps. A 
 none does not wait for that message. Schedulers that Join was given catch up at its end.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext

@@ -4,8 +4,6 @@
 join.py has the messages within a step.
 """
 
-from __future__ import annotations
-
 import torch
 from torch.distributed.algorithms.join import JoinHook
 

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Makes the optimizers that `also_steps` links fail together, on all ranks of a replica."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Sequence
 from functools import partial

@@ -6,8 +6,6 @@ step, and otherwise step() refuses it. zero_grad() alone keeps the division, bec
 discard its gradients and still take the step with the others.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable, Iterator
 from functools import partial

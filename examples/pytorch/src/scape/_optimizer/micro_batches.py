@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Implements micro_batches(), which gives each rank its part of a step's micro-batches."""
 
-from __future__ import annotations
-
 import math
 import operator
 import weakref

@@ -5,8 +5,6 @@ a saved state from before or after those. The options that a recipe has chosen c
 Like a regroup, it builds a second Replica, and keeps the first until the second has its state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

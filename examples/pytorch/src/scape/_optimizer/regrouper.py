@@ -5,8 +5,6 @@ It builds a second Replica, moves the state into it, and switches to it only onc
 succeeded, so a failed call can be retried. The optimizers in `also_steps` switch together.
 """
 
-from __future__ import annotations
-
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass, field

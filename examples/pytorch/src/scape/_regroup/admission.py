@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The collectives through which ranks agree on who takes part in a regroup."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Checks a rank's own tensors before a regroup: hashes the weights and finds Infs and NaNs."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping
 from typing import NamedTuple

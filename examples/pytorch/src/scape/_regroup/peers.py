@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds the ranks that exchange one optimizer's state with each other during a regroup."""
 
-from __future__ import annotations
-
 from .leader_settings import LeaderSettings
 from .roster import Roster
 

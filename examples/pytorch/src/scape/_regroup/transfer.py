@@ -2,8 +2,6 @@
 """Transfers weights and optimizer state to the ranks of a new group. The state of the C++
 optimizers is moved by the C++ library."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Takes each gradient from the backward pass when it is ready, for `overlap_backward`."""
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections import Counter

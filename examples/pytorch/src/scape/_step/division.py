@@ -6,8 +6,6 @@ from the times of the step LAG steps before it, so they agree without a further 
 arithmetic is the C++ library's, in detail/optimizer/division.hpp.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Collects gradients one at a time, and hands them in batches to engines that send in buckets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 

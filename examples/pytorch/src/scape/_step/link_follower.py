@@ -7,8 +7,6 @@ So the times are summed along with the skip flag, and all ranks give that mean t
 controller, in detail/optimizer/density_control.hpp.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from .. import _core

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The dense update of rank-local parameters, each with its own rank's gradient."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """An optimizer's private duplicates of the model-parallel process groups."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable
 

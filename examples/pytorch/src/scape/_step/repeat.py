@@ -2,8 +2,6 @@
 """Replays a step whose update is already in the weights, so that the script's other effects of that
 step can happen again."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from .replica import Replica

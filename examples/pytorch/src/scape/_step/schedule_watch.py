@@ -5,8 +5,6 @@ A sharp fall of a rate scales the weights' quantization error: see last_rates.hp
 rate, delayed steps wait for the network: see rate_jumps.hpp.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import repeat
 from typing import Any

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Averages the gradients of a script's second, ordinary optimizer with a dense all-reduce."""
 
-from __future__ import annotations
-
 import torch
 
 from .._comm.collectives import sum_over

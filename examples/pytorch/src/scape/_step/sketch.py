@@ -6,8 +6,6 @@ count sketch is linear, so the mean of the ranks' sketches is the sketch of thei
 its squared norm is an unbiased estimate of that gradient's.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate

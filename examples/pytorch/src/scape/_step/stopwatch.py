@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Measures how long this rank takes for a micro-batch, without waiting for the device."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Sequence

@@ -2,8 +2,6 @@
 """The statistics that ranks exchange while steps are skipped, and the rules that find the faulty
 replica from them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Runs the engines' work in order: at once, on a thread, or on a CUDA stream."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading

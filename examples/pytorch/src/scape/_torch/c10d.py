@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The internals of torch.distributed: backends, their options, and the tables of process groups."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import os

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Cuts torch.compile's graphs with Dynamo's DDPOptimizer, and finds their autograd nodes."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import gc

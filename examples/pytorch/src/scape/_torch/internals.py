@@ -2,8 +2,6 @@
 """Private names of autograd, tensors, modules and optimizers, for which torch 2.7 has no public
 equivalent. Aliases and attrgetters add no Python call to the hook that runs for every gradient."""
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections.abc import Callable, Iterable

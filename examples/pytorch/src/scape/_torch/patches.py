@@ -5,8 +5,6 @@ A module installs a patch when a feature first needs it, and supplies the behavi
 target causes a warning. tests/pytorch/test_patches.py has a case for each row.
 """
 
-from __future__ import annotations
-
 import functools
 import pkgutil
 import warnings

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Names parts of a step in torch.profiler's traces, and under emit_nvtx() in NVTX."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 
 import torch

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The internals of an enabled torch.amp.GradScaler."""
 
-from __future__ import annotations
-
 import torch
 from torch.amp import GradScaler
 

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The small message by which the ranks agree on a step."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 

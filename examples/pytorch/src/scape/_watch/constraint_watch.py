@@ -6,8 +6,6 @@ unconstrained directions of each row, so training converges to a different point
 noise, weight decay and one-time edits do not shift the minimum, and must not cost their damping.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Sequence

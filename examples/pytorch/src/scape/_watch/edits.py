@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Watches what a script does to the weights between steps."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from .._engine.parameter_set import ParameterSet

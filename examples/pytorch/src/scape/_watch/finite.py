@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds Inf and NaN in tensors, and keeps them out of a broadcast."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeVar

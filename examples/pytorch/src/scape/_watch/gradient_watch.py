@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Notices that a script has discarded gradients, so that decisions based on them can be reset."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Follows changes to the lists of parameters in an optimizer's `param_groups`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

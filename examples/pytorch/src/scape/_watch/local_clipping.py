@@ -4,8 +4,6 @@
 The step raises, and not the clipping itself, which is right for any other optimizer.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable, Iterable

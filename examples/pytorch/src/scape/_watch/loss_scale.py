@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Tracks scape's GradScalers, and whether one has scaled the running backward pass."""
 
-from __future__ import annotations
-
 import weakref
 from functools import partial
 

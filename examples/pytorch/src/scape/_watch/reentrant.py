@@ -5,8 +5,6 @@ The graph does not show which parameters such a node reaches, and a hook cannot 
 the nodes of Python's autograd functions are noted when the forward pass makes them.
 """
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections import Counter

@@ -5,8 +5,6 @@ Each rank's forward pass shortens the rows that it looks up. But an engine's fir
 unequal weights, so all ranks take rank 0's tables before it.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Sequence
 

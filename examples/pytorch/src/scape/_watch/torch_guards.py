@@ -5,8 +5,6 @@ The functions are wrapped when the first optimizer with `overlap_backward` is ma
 before for all other tensors.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Refuses ranks whose models differ in tensors that an optimizer without `model=` cannot copy."""
 
-from __future__ import annotations
-
 import gc
 
 import torch

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Copies evenly spaced elements of some weights, in one launch if they have one dtype."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Notices which weights a script has written to between steps, from a sample of each tensor."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import torch

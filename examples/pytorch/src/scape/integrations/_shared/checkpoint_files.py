@@ -7,8 +7,6 @@ an earlier one. Rank files are deleted with the checkpoint that refers to them, 
 script has moved that checkpoint away.
 """
 
-from __future__ import annotations
-
 import re
 import uuid
 import zipfile

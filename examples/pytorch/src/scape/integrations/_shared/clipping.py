@@ -4,8 +4,6 @@
 The mean gradient over the ranks does not exist before that step.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

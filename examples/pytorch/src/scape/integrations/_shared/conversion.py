@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Replaces a script's torch.optim.AdamW and GradScaler with scape's."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Mapping
 from numbers import Integral

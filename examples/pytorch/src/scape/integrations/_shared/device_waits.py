@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Warns of a framework's settings that synchronize the device, and so wait for a delayed step."""
 
-from __future__ import annotations
-
 from ... import _frameworks
 from ...optimizer import SparseOptimizer
 

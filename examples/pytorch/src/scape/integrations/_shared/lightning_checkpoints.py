@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The part of ScapeStrategy that writes, finds and deletes a checkpoint's rank files."""
 
-from __future__ import annotations
-
 import inspect
 import traceback
 from collections.abc import Iterator

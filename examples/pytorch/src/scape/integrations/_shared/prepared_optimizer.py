@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Accelerate's optimizer wrapper, adapted to a SparseOptimizer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Callable
 

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """What the integrations for Megatron-Core and torchtitan share: options and a version check."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib import metadata
 from typing import Any

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Prepares an optimizer's sharded state for the ranks that write a framework's checkpoint."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

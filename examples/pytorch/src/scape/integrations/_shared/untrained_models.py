@@ -4,8 +4,6 @@
 Each rank writes one file into the checkpoint's folder, with the bytes of `_state.local.encode`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

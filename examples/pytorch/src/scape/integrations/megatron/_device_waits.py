@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds the settings with which Megatron synchronizes the device in most steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

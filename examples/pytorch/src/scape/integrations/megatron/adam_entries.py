@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The entries that Megatron's own Adam has in a distributed checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

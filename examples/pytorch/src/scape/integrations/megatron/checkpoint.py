@@ -9,8 +9,6 @@ What to load depends on the checkpoint: its number of replicas, and whether it i
 request is a ShardedTensorFactory, which `load` builds after it has named the directory.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

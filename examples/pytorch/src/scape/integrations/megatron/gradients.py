@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Stops Megatron's reduction between replicas, and hands `main_grad` to scape when it is final."""
 
-from __future__ import annotations
-
 import warnings
 import weakref
 from collections import Counter

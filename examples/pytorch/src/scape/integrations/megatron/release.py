@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Importing this raises ImportError unless the supported release of Megatron-Core is installed."""
 
-from __future__ import annotations
-
 import runpy
 from importlib.util import find_spec
 from pathlib import Path

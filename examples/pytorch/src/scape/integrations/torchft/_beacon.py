@@ -8,8 +8,6 @@ handover requests, each one line of JSON, from those who prove the secret. The s
 reads a byte. A beacon's address is written "host,port,port".
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Callable

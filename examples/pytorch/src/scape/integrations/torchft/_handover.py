@@ -7,8 +7,6 @@ then sends the whole list to each member, as the Lighthouse would. The resulting
 over the state or saves it, and never trains.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -7,8 +7,6 @@ failure came between the weight update and the end of the training loop's body. 
 again, and the optimizer skips the update that it has already applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import zip_longest

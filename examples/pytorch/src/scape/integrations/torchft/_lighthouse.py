@@ -16,8 +16,6 @@ its own heartbeat there in the expected format. It uses its real name for this t
 made-up one would delay the next round.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import re

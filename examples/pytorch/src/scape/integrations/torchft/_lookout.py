@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Keeps replicas from starting a second run while the first is paused or unreachable."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

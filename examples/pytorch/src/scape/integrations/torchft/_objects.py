@@ -6,8 +6,6 @@ weights and the optimizer's state, so this module skips both. Of the optimizer, 
 max_grad_norm and the options of the parameter groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial

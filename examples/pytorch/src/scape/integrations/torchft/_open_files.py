@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """How many replicas this process's limit on open files allows."""
 
-from __future__ import annotations
-
 from ..._frameworks import descriptors, guarded_store
 
 PLENTY = 256  # If the limit on open files allows this many replicas, it is treated as unlimited.

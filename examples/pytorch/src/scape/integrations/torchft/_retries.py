@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Limits the retries of failed steps and regroups, and adapts the timeout to a slow link."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 

@@ -5,8 +5,6 @@ The Lighthouse sends all replicas the same list of reports, called a round. Thes
 deterministic, so all replicas reach the same decisions without a coordinator.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Drops a replica, or stops the run, when the optimizer keeps finding Infs or NaNs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from ... import _frameworks

@@ -7,8 +7,6 @@ the process groups when the lease expires, that is, when no round has arrived fo
 Training steps never wait for the Lighthouse. See "Membership" in docs/architecture.md.
 """
 
-from __future__ import annotations
-
 import copy
 import secrets
 import threading

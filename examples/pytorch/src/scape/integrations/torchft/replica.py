@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Keeps the ranks of one replica, which form the default process group, in agreement."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from contextlib import suppress

@@ -8,7 +8,7 @@ import on_cpu
 from forking import on_ranks
 from megatron.core import ModelParallelConfig, Timers
 from reference import no_warning, one_warning
-from scape.integrations.megatron._device_waits import device_waits
+from scape.integrations.megatron.settings import device_waits
 from small_gpt import Run, start
 
 

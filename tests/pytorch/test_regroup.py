@@ -327,11 +327,11 @@ def test_a_handled_error_keeps_no_frame_alive(swallows):
 
     seen = []
 
-    @handled()
     def step():
         state = torch.zeros(1)
         seen.append(weakref.ref(state))
-        raise RuntimeError
+        with handled():
+            raise RuntimeError
 
     gc.disable()
     try:

@@ -34,7 +34,7 @@ def _all_reduce(
     """
     is_short = comm.size * values.nbytes <= routes.SHORT_BYTES
     if is_short and (comm.seals or (comm.via_host and comm.size > 1)):
-        values.detach().copy_(of_rows(comm.gather_stacked(values)))
+        values.detach().copy_(of_rows(comm.start_gather(values)()))
     else:
         comm.run(dist.all_reduce, values, operation)
         comm.confirm()

@@ -336,10 +336,6 @@ class Communicator:
 
         return finish
 
-    def gather_stacked(self, own: torch.Tensor) -> torch.Tensor:
-        """Every rank's `own`, stacked."""
-        return self.start_gather(own)()
-
     def _gather_bytes(self, own: bytearray, sizes: Sequence[int]) -> list[bytearray]:
         if mailbox := self._mailbox():
             rows, sent = [*map(bytearray, sizes)], [memoryview(own)] * self.size

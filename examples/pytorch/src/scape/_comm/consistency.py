@@ -31,7 +31,6 @@ def _difference(own: Texts, theirs: Texts, rank: int) -> str | None:
     return None
 
 
-@explain_errors()
 def expect_agreement(
     groups: Iterable[dist.ProcessGroup | None],
     own: Mapping[str, Any],
@@ -44,17 +43,18 @@ def expect_agreement(
     groups = [*groups]
     rank = job_rank(groups[0] if groups else None)
     text = None if error is None else f"rank {rank}: {without_prefix(error, rank)}"
-    for group in groups:
-        if mailbox_of(group) is not None:
-            (same,) = Communicator(group, torch.device("cpu")).same([(own, text)])
-            if same:
-                continue
-        texts = {what: (repr(value), str(value)) for what, value in own.items()}
-        facts = first_object(group, texts if error is None else None)
-        if text is None and facts is not None:
-            difference = _difference(texts, facts, job_ranks(group)[0])
-            text = difference and f"rank {rank}: {difference}"
-        text = next((found for found in objects_of(group, text) if found is not None), None)
+    with explain_errors():
+        for group in groups:
+            if mailbox_of(group) is not None:
+                (same,) = Communicator(group, torch.device("cpu")).same([(own, text)])
+                if same:
+                    continue
+            texts = {what: (repr(value), str(value)) for what, value in own.items()}
+            facts = first_object(group, texts if error is None else None)
+            if text is None and facts is not None:
+                difference = _difference(texts, facts, job_ranks(group)[0])
+                text = difference and f"rank {rank}: {difference}"
+            text = next((found for found in objects_of(group, text) if found is not None), None)
     if text is not None:
         raise ValueError(f"scape, {text}") from error
 

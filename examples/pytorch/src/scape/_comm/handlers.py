@@ -8,23 +8,18 @@ until the next garbage collection.
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial, wraps
+from functools import wraps
 from types import TracebackType
-from typing import Any, TypeVar, cast
-
-Function = TypeVar("Function", bound=Callable[..., Any])
+from typing import Any
 
 
 class Handler:
-    """Wraps a context manager, and resets an exception's traceback on exit to avoid a reference
-    cycle. Like contextlib's managers, it also works as a decorator.
-    """
+    """Wraps a context manager, and resets an exception's traceback on exit to avoid a cycle."""
 
-    def __init__(self, make: Callable[[], AbstractContextManager[None]]) -> None:
-        self._make = make
+    def __init__(self, manager: AbstractContextManager[None]) -> None:
+        self._manager = manager
 
     def __enter__(self) -> None:
-        self._manager = self._make()
         self._manager.__enter__()
 
     def __exit__(self, kind: Any, error: Any, traceback: TracebackType | None) -> bool | None:
@@ -34,14 +29,6 @@ class Handler:
             if error is not None:
                 error.__traceback__ = traceback
 
-    def __call__(self, function: Function) -> Function:
-        @wraps(function)
-        def handled(*args: Any, **kwargs: Any) -> Any:
-            with Handler(self._make):
-                return function(*args, **kwargs)
-
-        return cast(Function, handled)
-
 
 def handler(generator: Callable[..., Iterator[None]]) -> Callable[..., Handler]:
     """Like contextlib.contextmanager, but a handled exception leaves no reference cycle."""
@@ -49,6 +36,6 @@ def handler(generator: Callable[..., Iterator[None]]) -> Callable[..., Handler]:
 
     @wraps(generator)
     def handling(*args: Any, **kwargs: Any) -> Handler:
-        return Handler(partial(make, *args, **kwargs))
+        return Handler(make(*args, **kwargs))
 
     return handling

@@ -178,7 +178,7 @@ def derive(
     return _make(store, rank, ranks, device, timeout, link.address, *job, options, is_delayed)
 
 
-def close(group: dist.ProcessGroup | None, reason: str = "this rank has closed it") -> None:
+def close(group: dist.ProcessGroup | None) -> None:
     """Closes the group, so that waits on it raise PeerError on all ranks.
 
     Any thread may call it, even repeatedly. Closing a standalone group also closes the copies and
@@ -186,7 +186,7 @@ def close(group: dist.ProcessGroup | None, reason: str = "this rank has closed i
     threads end when it is garbage-collected.
     """
     if (link := link_of(group)) is not None:
-        link.lifeline.cut(reason)
+        link.lifeline.cut("this rank has closed it")
     elif c10d.is_registered(group := group or dist.group.WORLD) and group.size() > 1:
         for backend in c10d.backends_of(group):
             if isinstance(backend, dist.ProcessGroupGloo) or hasattr(backend, "abort"):

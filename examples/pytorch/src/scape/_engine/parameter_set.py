@@ -52,17 +52,10 @@ def sort_into_sets(
     parameter_sets: dict[object, list[Parameter]] = {}
     for p in parameters:
         parameter_sets.setdefault((p.tensor.dtype, p.split_ranks(), p.tied), []).append(p)
-    if order is not None:
-        places = {p: k for k, p in enumerate(order)}
-        return [
-            sorted(parameter_set, key=places.__getitem__)
-            for parameter_set in parameter_sets.values()
-        ]
-    # Tensors whose length is not a multiple of 64 go last, so that all others stay aligned.
-    return [
-        sorted(parameter_set, key=lambda p: p.length % 64 != 0)
-        for parameter_set in parameter_sets.values()
-    ]
+    # By default, tensors whose length is not a multiple of 64 go last, so the others stay aligned.
+    places = {p: int(p.length % 64 != 0) for p in parameters}
+    places |= {p: k for k, p in enumerate(order or ())}
+    return [sorted(each, key=places.__getitem__) for each in parameter_sets.values()]
 
 
 def _distinct(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:

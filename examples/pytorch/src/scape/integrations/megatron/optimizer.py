@@ -20,10 +20,9 @@ from ...optimizer import SparseOptimizer
 from ...options import Options as GivenOptions
 from .._shared.device_waits import warn_of_device_wait
 from .._shared.pretraining import Options
-from ._device_waits import device_waits
 from .checkpoint import Checkpoints, Section
 from .gradients import Handover, changes_after_backward, is_tied
-from .settings import NO_MEAN, expect_supported
+from .settings import NO_MEAN, device_waits, expect_supported
 
 
 def get_megatron_optimizer(

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The settings of Megatron that scape cannot honour."""
+"""The settings of Megatron that scape cannot honour, or that defeat its delay."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -7,7 +7,9 @@ from typing import Any
 
 import torch
 from megatron.core.distributed import DistributedDataParallel
+from megatron.core.timers import Timer
 
+from .._shared.device_waits import is_frequent
 from .._shared.pretraining import Options
 
 _SHARDED = "scape shards the moments and the master weights itself"
@@ -106,3 +108,23 @@ def expect_supported(config: Any, chunks: Sequence[Any], groups: Any, options: O
         )
     if found:
         raise ValueError(f"unsupported settings: {'; '.join([*dict.fromkeys(found)][:8])}")
+
+
+def device_waits(model: Any, run: Any) -> Iterator[tuple[str, str]]:
+    """Yields (setting, remedy) for each setting that often synchronizes the GPU. `model` is the
+    TransformerConfig. `run` is the configuration of Megatron-LM's `pretrain`, or None in any other
+    training loop.
+    """
+    if model.pipeline_model_parallel_size > 1 and model.batch_p2p_comm and model.batch_p2p_sync:
+        yield "batch_p2p_sync", "set it to False in the model's TransformerConfig"
+    # Request the timer that Megatron's schedules use. At log level 0 it is a harmless dummy.
+    if model.timers and isinstance(model.timers("forward-backward", log_level=1), Timer):
+        yield "a timer of level 1 or 2", "set --timing-log-level, or the log_level of Timers, to 0"
+    if run is None:
+        return
+    if run.train.empty_unused_memory_level > 0:
+        yield "--empty-unused-memory-level", "set it to 0"
+    if is_frequent(run.train.train_sync_interval):
+        yield "--train-sync-interval", "raise it, or leave it unset"
+    if is_frequent(run.logger.log_interval):
+        yield "the timer of --log-interval", "log less often"

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ... import _frameworks
-from ..._frameworks import log
+from ..._frameworks import guarded_store, log
 from . import _handover, network
 from . import _roster as roster
 from ._beacon import Beacon
@@ -131,7 +131,7 @@ class Delegate:
     def ask(self, failed: bool, leaving: bool, done: bool, step: int = 0) -> None:
         """Announces that this replica is waiting for a new group; answer() returns the outcome.
         `done` says that the replica has taken its last step."""
-        server = network.new_store(self._address, self._secret)
+        server = guarded_store.StoreServer(network.listen_on(self._address), self._secret)
         with self._changed:
             if failed:
                 self._cut(self._offers, "a step or a change of members has failed")

@@ -51,10 +51,6 @@ def listen_on(address: str) -> socket.socket:
         ) from error
 
 
-def new_store(address: str, secret: trust.Secret) -> guarded_store.StoreServer:
-    return guarded_store.StoreServer(listen_on(address), secret)
-
-
 def open_store(host: str, port: int, secret: trust.Secret, timeout: timedelta) -> dist.TCPStore:
     """Connects to a store. Fails quickly if the server is gone, whereas torch alone would retry
     until the timeout."""

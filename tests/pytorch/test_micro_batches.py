@@ -75,7 +75,7 @@ def test_an_idle_replica_is_probed_ever_less_often():
     for _ in range(900):
         counts = pace.counts(4, replicas=2, width=1)
         step, _ = pace.begin_step(0, 2)
-        pace.post(step, torch.tensor([1.0, 20.0]))
+        pace.posts.post(step, torch.tensor([1.0, 20.0]))
         probes += [step] if counts[1] else []
     # A probe takes 16 more seconds, which is 2 % of 200 steps.
     gaps = [b - a for a, b in zip(probes[2:], probes[3:])]

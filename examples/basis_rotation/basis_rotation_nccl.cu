@@ -171,9 +171,8 @@ int main(int argc, char** argv) {
       "Fits a quadratic with a sparse data-parallel matrix optimizer on all GPUs, and compares the "
       "weights with the host's.");
   std::vector<std::string> names;
-  for (auto const& m : methods) {
-    if (!m.stagewise_lr) names.emplace_back(m.name);
-  }
+  names.reserve(methods.size());
+  for (auto const& m : methods) names.emplace_back(m.name);
   app.add_option("--method", s.method, "the matrix step")->check(CLI::IsMember(names));
   app.add_option("--steps", s.steps, "optimizer steps")->check(support::count());
   app.add_option("--density", s.density, "fraction of gradients and of updates sent per step")

@@ -25,12 +25,10 @@ struct method {
   algorithm kind = algorithm::adam;
   rotation_geometry geometry = rotation_geometry::unilateral;
   rotation_source source = rotation_source::second_moment;
-  bool stagewise_lr = false;  //!< a smaller rate on earlier stages at the start (PipeMare)
 };
 
-inline constexpr std::array<method, 8> methods = {{
+inline constexpr std::array<method, 7> methods = {{
     {.name = "adam"},
-    {.name = "adam-stagewise-lr", .stagewise_lr = true},
     {"nadam", algorithm::nadam},
     {"1st-unilateral", algorithm::rotated_adam, rotation_geometry::unilateral,
      rotation_source::first_moment},

@@ -21,14 +21,12 @@ ROOT = Path(__file__).resolve().parents[2]
 SOURCE_FOLDERS = (".ci", "bench", "cmake", "docs", "examples", "include", "tests")
 SOURCE_SUFFIXES = (".cpp", ".cu", ".cuh", ".hpp", ".py", ".sh")
 EXTERNAL_MODULES = ("pip", "pytest", "venv")
-CI_COMMANDS = ("all", "part")
 GOOGLE_BENCHMARK = ("counters_tabular", "filter", "repetitions", "min_time", "out")
 # Source folders whose programs are built in a folder of another name.
 OUTPUT_FOLDERS = {
     ROOT / "bench/primitives": ROOT / "bench",
     ROOT / "bench/primitives/cuda": ROOT / "bench/cuda",
     ROOT / "bench/studies/basis_rotation": ROOT / "examples/basis_rotation",
-    ROOT / "bench/studies/paci": ROOT / "examples/paci",
 }
 
 
@@ -132,8 +130,7 @@ def check_source(word: str, arguments: list[str]) -> Iterator[str]:
             yield f"bootstrap.sh has no command {arguments[:1]}"
     elif name == ".ci/run":
         script = read([path, *path.parent.glob("*.sh")])
-        stages = re.findall(r"^(\w+)\(\) {", script, re.M)
-        stages += [*re.findall(r"^  \[(\w+)\]='", script, re.M), *CI_COMMANDS]  # and groups
+        stages = ["all", *re.findall(r"^(\w+)\(\) {", script, re.M)]
         yield from (f".ci/run has no stage {stage}" for stage in arguments if stage not in stages)
     elif arguments and arguments[0].endswith(".py"):  # a launcher
         yield from check_source(arguments[0], arguments[1:])

@@ -34,9 +34,8 @@ void add_options(CLI::App& app, settings& s) {
   using support::count, support::positive, support::range;
   auto& e = s.experiment;
   std::vector<std::string> names;
-  for (auto const& m : methods) {
-    if (!m.stagewise_lr) names.emplace_back(m.name);
-  }
+  names.reserve(methods.size());
+  for (auto const& m : methods) names.emplace_back(m.name);
   app.add_option("--methods", s.methods, "to compare")->check(CLI::IsMember(names));
   app.add_option("--ranks", e.base.ranks, "which share the batch")->check(range(1, 256));
   app.add_option("--batch", e.base.batch, "sequences per step")->check(count());

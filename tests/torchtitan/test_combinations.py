@@ -4,11 +4,10 @@
 import pytest
 import scape
 from combination_table import refusals
-from scape.integrations.torchtitan import Trainer
+from scape.integrations.torchtitan import Trainer, settings
 from test_settings import config_with
 from titan_runs import LENGTH, Layout, small_config, train
 from torchtitan.components.optim.ema import EMA
-from torchtitan.distributed import cuda_graph
 from torchtitan.observability.sdc_replayer import SDCReplayer
 
 ONE_REPLICA = {
@@ -25,7 +24,7 @@ OPTIONS = {
     "SparseAdamS": {"optimizer_class": scape.SparseAdamS},
 }
 SETTINGS = {
-    "CUDA graphs": {"training.disable_cuda_graphs": False},
+    "CUDA graphs": {"training.disable_accelerator_graphs": False},
     "num_tokens_per_train_step": {"training.num_tokens_per_train_step": -1},
     "optim.ema": {"optim.ema": EMA.Config(decays=[0.9])},
     "sdc_replayer": {"sdc_replayer": SDCReplayer.Config()},
@@ -52,8 +51,8 @@ def test_every_row_is_refused(launch, monkeypatch, row):
         launch(1, with_experts, OPTIONS[option], message)
         return
     assert relation == "always" or other in {*OPTIONS, *SETTINGS}, "the row has no case"
-    monkeypatch.setattr(cuda_graph, "cuda_graphs_supported", lambda: True)
-    settings = {**ONE_REPLICA, **SETTINGS.get(other, {})}
-    config = config_with(settings, **OPTIONS[option], **OPTIONS.get(other, {}))
+    monkeypatch.setattr(settings, "accelerator_graphs_supported", lambda: True)
+    changes = {**ONE_REPLICA, **SETTINGS.get(other, {})}
+    config = config_with(changes, **OPTIONS[option], **OPTIONS.get(other, {}))
     with pytest.raises((TypeError, ValueError), match=message):
         Trainer.engine_cls(config)

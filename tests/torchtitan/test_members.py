@@ -18,10 +18,7 @@ from forking import Failure, Ranks
 from manual_blocks import manual_blocks
 from scape.integrations.torchtitan import Trainer
 from test_settings import config_with
-from titan_runs import EXACT, LENGTH, SPARSE, Layout, checkpointer, small_config, train
-from torchtitan.components.optim.ema import EMA
-from torchtitan.distributed import cuda_graph
-from torchtitan.observability.sdc_replayer import SDCReplayer
+from titan_runs import EXACT, SPARSE, Layout, checkpointer, small_config, train
 
 sys.path.append(str(Path(__file__).parents[1] / "torchft"))
 
@@ -29,7 +26,6 @@ from conftest import as_launched  # noqa: E402
 from fleet import Lighthouse, until  # noqa: E402
 
 STEPS, JOINS_AFTER, INTERVAL = 9, 2, 4
-NOWHERE = {"lighthouse": "http://127.0.0.1:1"}  # a refused config connects to nothing
 
 
 def config_of(folder, shard, microbatches, steps=STEPS):
@@ -145,47 +141,10 @@ def test_replicas_come_and_go(launch, tmp_path, replicas, shard, microbatches, o
             assert (steps[STEPS].weights - expected[rank][STEPS].weights).abs().max() < 2e-6
 
 
-def member_config(changes, **options):
-    alone = {"parallelism.data_parallel_replicate_degree": 1}
-    alone["training.num_tokens_per_train_step"] = 4 * LENGTH
-    return config_with({**alone, **changes}, **{"membership": NOWHERE, **options})
-
-
-@pytest.mark.parametrize(
-    ("path", "value"),
-    [
-        ("parallelism.data_parallel_replicate_degree", 2),
-        ("parallelism.tensor_parallel_degree", 2),
-        ("parallelism.pipeline_parallel_degree", 2),
-        ("training.num_tokens_per_train_step", -1),
-        ("training.disable_cuda_graphs", False),
-        ("optim.ema", EMA.Config(decays=[0.9])),
-        ("sdc_replayer", SDCReplayer.Config()),
-    ],
-)
-def test_what_members_cannot_follow_is_refused(monkeypatch, path, value):
-    monkeypatch.setattr(cuda_graph, "cuda_graphs_supported", lambda: True)
-    with pytest.raises(ValueError, match=f"membership with .*{path.rpartition('.')[2]}"):
-        Trainer.engine_cls(member_config({path: value}))
-
-
-def test_wrong_options():
-    with pytest.raises(ValueError, match="membership with save_adamw_state"):
-        member_config({}, save_adamw_state=True).build()
-    for membership in NOWHERE["lighthouse"], {}, {**NOWHERE, "state": []}:
-        with pytest.raises(TypeError, match="expected a dict of Membership's arguments"):
-            member_config({}, membership=membership).build()
-
-
-def with_experts(folder):
-    config = small_config(folder, Layout(model="moe"), ranks=1)
-    with pytest.raises(ValueError, match="load balancing of experts"):
-        train(config, {"membership": NOWHERE})
-
-
-@pytest.mark.gloo_only("nothing is trained")
-def test_load_balancing_is_refused(launch):
-    launch(1, with_experts)
+@pytest.mark.parametrize("membership", ["unused", {}, {"lighthouse": "unused", "state": []}])
+def test_wrong_options(membership):
+    with pytest.raises(TypeError, match="expected a dict of Membership's arguments"):
+        config_with({}, membership=membership).build()
 
 
 def test_the_pages_recipe_is_accepted():

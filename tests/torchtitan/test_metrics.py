@@ -9,11 +9,12 @@ import torch.distributed as dist
 from scape.integrations.torchtitan import Trainer
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from titan_runs import small_config
+from torchtitan.observability.metrics import TensorBoardLogger
 
 
 def logged(folder):
     config = small_config(folder, steps=2)
-    config.metrics.enable_tensorboard = True
+    config.metrics.loggers = [TensorBoardLogger.Config()]
     trainer = Trainer.Config.from_config(config).build()
     with mock.patch("torchtitan.trainer.time", wraps=time, sleep=mock.Mock()):
         trainer.train()

@@ -13,11 +13,10 @@ import torch
 import torchtitan.trainer
 from scape.integrations.torchtitan import Trainer, settings
 from titan_runs import RECIPE
-from torchtitan.components.checkpointer.torch_checkpointing import TorchCheckpointingManager
+from torchtitan.components.checkpointer import BaseCheckpointManager
 from torchtitan.components.optim import Adam, AdamW, Optim, OptimizersContainer
 from torchtitan.components.optim.optim import GradientClipper
 from torchtitan.config import Configurable
-from torchtitan.distributed import cuda_graph
 from torchtitan.observability.sdc_replayer import SDCReplayer
 
 
@@ -45,11 +44,16 @@ def config_with(changes, **options):
             [AdamW.Config(pattern="", moment_dtype="bfloat16")],
             "moment_dtype='bfloat16'",
         ),
-        ("optim.enable_cuda_graph", True, "optim.enable_cuda_graph"),
+        (
+            "optim.optimizer.optimizers",
+            [AdamW.Config(pattern="", moment_cpu_offload_fraction=0.5)],
+            "moment_cpu_offload_fraction",
+        ),
+        ("optim.enable_accelerator_graph", True, "optim.enable_accelerator_graph"),
         ("optim.max_norm", 0, "optim.max_norm=0"),
-        ("training.enable_cpu_offload", True, "training.enable_cpu_offload"),
+        ("parallelism.fsdp_enable_cpu_offloading", True, "fsdp_enable_cpu_offloading"),
         ("comm.backend", "fake", "comm.backend='fake'"),
-        ("checkpointer", TorchCheckpointingManager.Config(), "TorchCheckpointingManager"),
+        ("checkpointer", subclassed(BaseCheckpointManager), "Custom in checkpointer"),
         ("dist_moe_runtime", Configurable.Config(), "dist_moe_runtime"),
     ],
 )
@@ -76,8 +80,8 @@ def test_other_trainers():
 
 
 def test_other_releases(monkeypatch):
-    monkeypatch.setattr("importlib.metadata.version", lambda name: "0.5.0")
-    with pytest.raises(ImportError, match="needs torchtitan 0.4 and found 0.5.0"):
+    monkeypatch.setattr("importlib.metadata.version", lambda name: "0.4.0")
+    with pytest.raises(ImportError, match="needs torchtitan 0.5 and found 0.4.0"):
         importlib.reload(scape.integrations.torchtitan)
 
 
@@ -96,11 +100,11 @@ def test_defaults():
     [
         ("parallelism.pipeline_parallel_degree", 2, "pipeline parallelism"),
         ("sdc_replayer", SDCReplayer.Config(), "sdc_replayer"),
-        ("training.disable_cuda_graphs", False, "CUDA graphs"),
+        ("training.disable_accelerator_graphs", False, "CUDA graphs"),
     ],
 )
 def test_overlap_is_off_or_refused(monkeypatch, path, value, message):
-    monkeypatch.setattr(cuda_graph, "cuda_graphs_supported", lambda: True)
+    monkeypatch.setattr(settings, "accelerator_graphs_supported", lambda: True)
     assert settings.options_of(config_with({path: value})).arguments["overlap_backward"] is False
     with pytest.raises(ValueError, match=f"overlap_backward does not work with {message}"):
         settings.options_of(config_with({path: value}, overlap_backward=True))

@@ -110,7 +110,7 @@ def test_a_split_model_matches_adamw_and_resumes(launch, layout):
 def graphed(folder):
     config = small_config(folder, steps=5)
     config.dataloader.max_num_documents = 2
-    graphs = replace(config.training, disable_cuda_graphs=False)
+    graphs = replace(config.training, disable_accelerator_graphs=False)
     with mock.patch("scape.integrations.torchtitan.engine.logger") as logger:
         run = train(config, EXACT, training=graphs)
     assert "does not work with CUDA graphs" in logger.warning.call_args.args[0]
@@ -148,7 +148,7 @@ def test_other_paths_through_the_step(launch):
 
 def in_bfloat16(folder, dtype):
     config = small_config(folder)
-    config.training = replace(config.training, mixed_precision_param="bfloat16", dtype=dtype)
+    config.precision = replace(config.precision, param_dtype="bfloat16", dtype=dtype)
     dense, exact = train(config), train(config, EXACT)
     assert exact.losses == pytest.approx(dense.losses, rel=1e-2)
     sparse = train(config, SPARSE, checkpointer=checkpointer("run", 3))

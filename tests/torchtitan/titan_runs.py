@@ -102,11 +102,10 @@ def small_config(folder, layout=Layout(), ranks=2, steps=6, accumulation=1):  # 
     config.training = replace(
         config.training,
         steps=steps,
-        max_context_length=LENGTH,
         num_tokens_per_microbatch_per_dp_rank=LENGTH,
         num_tokens_per_train_step=accumulation * LENGTH * ranks // (layout.tp * layout.cp),
-        mixed_precision_param="float32",
     )
+    config.precision.param_dtype = "float32"
     # With the default eps, Adam turns the rounding error of a tiny gradient into a full step.
     groups = [AdamW.Config(pattern="norm", eps=1e-5, weight_decay=0.0, lr=2e-3)]
     groups = groups if layout.schedule == "1F1B" else []
@@ -152,12 +151,12 @@ def train(config, options=None, *, until=None, prepare=None, **changes):
             step(batches)
         run.bytes = sent.bytes
 
-    def log(step, loss, max_loss, norm, extra_metrics):
-        run.losses.append(loss)
-        run.norms.append(norm)
-        run.metrics = extra_metrics
+    def log(step, loss, max_loss, norm, extra_metrics, **others):
+        run.losses.append(float(loss))
+        run.norms.append(float(norm))
+        run.metrics = {name: float(value) for name, value in extra_metrics.items()}
 
-    trainer.train_step, trainer.metrics_processor.log = counted_step, log
+    trainer.train_step, trainer.metrics_processor.log_async = counted_step, log
     trainer.should_continue_training = lambda: engine.num_completed_steps < last
     if prepare is not None:
         prepare(trainer)
@@ -172,7 +171,7 @@ def train(config, options=None, *, until=None, prepare=None, **changes):
     run.weights = {name: whole(tensor) for name, tensor in state.items()}
     run.parted = parted_copies(state)
     run.optimizer = getattr(engine.optim.optimizers, "sparse", None)
-    run.ema, run.graphed = engine.optim.ema, engine._forward_backward_cuda_graph_enabled
+    run.ema, run.graphed = engine.optim.ema, engine._forward_backward_accelerator_graph_enabled
     return run
 
 

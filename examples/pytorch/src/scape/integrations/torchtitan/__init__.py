@@ -10,7 +10,7 @@ See docs/pytorch/torchtitan.md in the repository.
 
 from .._shared.pretraining import expect_release
 
-expect_release("torchtitan", "0.4")
+expect_release("torchtitan", "0.5")
 
 from .trainer import Trainer  # noqa: E402
 

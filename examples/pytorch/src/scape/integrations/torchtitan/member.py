@@ -115,7 +115,7 @@ class Member:
         if not own:
             engine.optim.zero_grad()
             engine.loss = torch.zeros((), device=engine.device)
-            return ForwardBackwardResult(engine.loss, [])
+            return ForwardBackwardResult(engine.loss, [], num_flops=0)
         result = run(microbatch_groups=own, **arguments)
         return result._replace(loss=result.loss * (_tokens(groups) / max(_tokens(own), 1)))
 

@@ -9,7 +9,7 @@ from typing import Any
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.optim import AdamW, Optim, OptimizersContainer
 from torchtitan.components.optim.optim import GradientClipper
-from torchtitan.distributed import cuda_graph
+from torchtitan.distributed.accelerator_graph import accelerator_graphs_supported
 from torchtitan.quantization.utils import has_quantization
 from torchtitan.trainer import Trainer
 
@@ -77,12 +77,14 @@ def _unsupported(config: Trainer.Config) -> Iterator[str]:
             yield f"{type(value).__qualname__} in {name}: it replaces only {kind.__name__}"
         elif kind is AdamW and value.moment_dtype != "parameter":
             yield f"moment_dtype={value.moment_dtype!r}: its moments are float32, and sharded"
-    if optim.enable_cuda_graph:
-        yield "optim.enable_cuda_graph: its step cannot be captured"
+        elif kind is AdamW and value.moment_cpu_offload_fraction > 0:
+            yield "moment_cpu_offload_fraction: its moments are sharded instead"
+    if optim.enable_accelerator_graph:
+        yield "optim.enable_accelerator_graph: its step cannot be captured"
     if optim.max_norm == 0:
         yield "optim.max_norm=0, which zeroes all gradients: math.inf turns clipping off"
-    if config.training.enable_cpu_offload:
-        yield "training.enable_cpu_offload: its option offload_residual saves GPU memory"
+    if config.parallelism.fsdp_enable_cpu_offloading:
+        yield "fsdp_enable_cpu_offloading: its option offload_residual saves GPU memory"
     if config.comm.backend != "default":
         yield f"comm.backend={config.comm.backend!r}: it needs real process groups"
     if not isinstance(config.checkpointer, (CheckpointManager.Config, type(None))):
@@ -101,8 +103,8 @@ def _unsupported_by_members(config: Trainer.Config, options: Options) -> Iterato
             yield f"{kind}_parallel_degree above 1: only FSDP may split a replica"
     if config.training.num_tokens_per_train_step < 0:
         yield "a default training.num_tokens_per_train_step: set it to the tokens of all replicas"
-    if not config.training.disable_cuda_graphs and cuda_graph.cuda_graphs_supported():
-        yield "CUDA graphs, which fix the number of microbatches: set training.disable_cuda_graphs"
+    if _has_graphs(config):
+        yield "CUDA graphs, which fix the microbatch count: set training.disable_accelerator_graphs"
     if config.optim.ema is not None:
         yield "optim.ema, which a newcomer would lack"
     if config.sdc_replayer is not None:
@@ -111,11 +113,15 @@ def _unsupported_by_members(config: Trainer.Config, options: Options) -> Iterato
         yield "save_adamw_state: restart without membership for that"
 
 
+def _has_graphs(config: Trainer.Config) -> bool:
+    return not config.training.disable_accelerator_graphs and accelerator_graphs_supported()
+
+
 def _overlap_refusal(config: Trainer.Config) -> str | None:
     if config.parallelism.pipeline_parallel_degree > 1:
         return "pipeline parallelism, where FSDP reduces gradients only after the backward passes"
     if config.sdc_replayer is not None:
         return "sdc_replayer, which runs backward passes that no step follows"
-    if not config.training.disable_cuda_graphs and cuda_graph.cuda_graphs_supported():
-        return "CUDA graphs of the backward pass; set training.disable_cuda_graphs"
+    if _has_graphs(config):
+        return "CUDA graphs of the backward pass; set training.disable_accelerator_graphs"
     return None

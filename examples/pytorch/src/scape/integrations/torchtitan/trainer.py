@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, fields
 from functools import partial
@@ -34,17 +33,13 @@ class Trainer(torchtitan.trainer.Trainer):  # type: ignore[misc]
         ) -> Trainer.Config:
             """Adds scape's options to a plain torchtitan config. The result is a shallow copy."""
             if type(config) is not torchtitan.trainer.Trainer.Config:
+                name = f"{type(config).__module__}.{type(config).__qualname__}"
                 raise TypeError(
-                    f"scape: expected a torchtitan.trainer.Trainer.Config, got {_name(config)}; "
+                    f"scape: expected a torchtitan.trainer.Trainer.Config, got {name}; "
                     "other trainers, such as TorchFT's and GraphTrainer, are not supported"
                 )
             values = {f.name: getattr(config, f.name) for f in fields(config)}
             return cls(**values, scape={} if scape is None else scape)
-
-        def to_dict(self) -> dict[str, Any]:
-            """Returns the config for writing as JSON, with classes and dtypes as strings."""
-            values = torchtitan.trainer.Trainer.Config.to_dict(self)
-            return {**values, "scape": json.loads(json.dumps(self.scape, default=str))}
 
     engine_cls = Engine
     engine: Engine
@@ -52,7 +47,8 @@ class Trainer(torchtitan.trainer.Trainer):  # type: ignore[misc]
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        self.metrics_processor.log = partial(_log, self.metrics_processor.log, self.engine)
+        metrics = self.metrics_processor
+        metrics.log_async = partial(_log, metrics.log_async, self.engine)
 
     def should_continue_training(self) -> bool:
         member = self.engine.member
@@ -86,12 +82,9 @@ class Trainer(torchtitan.trainer.Trainer):  # type: ignore[misc]
 def _log(
     log: Callable[..., None],
     engine: Engine,
-    *figures: float,
+    *figures: Any,
     extra_metrics: dict[str, Any] | None = None,
+    **others: Any,
 ) -> None:
     """Adds scape's figures to those that torchtitan logs of a step."""
-    log(*figures, extra_metrics={**(extra_metrics or {}), **engine.metrics()})
-
-
-def _name(value: object) -> str:
-    return f"{type(value).__module__}.{type(value).__qualname__}"
+    log(*figures, extra_metrics={**(extra_metrics or {}), **engine.metrics()}, **others)

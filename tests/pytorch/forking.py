@@ -169,13 +169,14 @@ def ranks(tmp_path: Path, device_type: str) -> Ranks:
     return Ranks(tmp_path, device_type)
 
 
-def on_ranks(count: int) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Runs a test's body on `count` ranks, through the suite's fixture `ranks`."""
+def on_ranks(count: int | None = None) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Runs a test's body on `count` ranks, through the suite's fixture `ranks`. Without a
+    `count`, the test's own parameter of that name gives it."""
 
     def decorate(body: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(body)
         def test(ranks: Ranks, **arguments: Any) -> None:
-            ranks(count, functools.partial(body, **arguments))
+            ranks(count or arguments["count"], functools.partial(body, **arguments))
 
         names = "ranks", *inspect.signature(body).parameters
         parameters = [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in names]

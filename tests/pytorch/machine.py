@@ -75,6 +75,8 @@ def use(device_type: str, rank: int) -> None:
     global _device
     os.environ.update(environment(device_type))
     if device_type == "cpu":
+        # torch also queues a seed for each kind of GPU, and takes milliseconds to format the stack.
+        torch.manual_seed = lambda seed: torch.default_generator.manual_seed(int(seed))
         return
     if torch.cuda._is_in_bad_fork():
         raise RuntimeError("a test or an import has initialized CUDA in pytest's own process")

@@ -63,7 +63,14 @@ def test_the_reported_densities_repeat_a_run_with_a_skipped_step_and_a_restart(o
     assert torch.equal(flat(twin), flat(other)) and equal_on_all_ranks(twin)
 
 
-def on_real_times(options, has_follower):
+@on_host
+@pytest.mark.parametrize(
+    "count, options, has_follower",
+    [(2, {"delay": 0}, False), (2, {}, True), (4, {"ranks_per_node": 2}, False)],
+    ids=str,
+)
+@on_ranks()
+def test_all_ranks_choose_from_the_same_times(count, options, has_follower):
     """Each rank's controller gets the same times, whatever the engines and nodes."""
     model, samples = mlp(), []
     model[0].bias.data = model[0].bias.data.bfloat16()
@@ -84,16 +91,6 @@ def on_real_times(options, has_follower):
     assert everyone((samples, times)) == [(samples, times)] * dist.get_world_size()
     assert min(times[-1]) > 0 and all(len({*each}) == 1 for each in samples)
     assert equal_on_all_ranks(model)
-
-
-@on_host
-@pytest.mark.parametrize(
-    "count, options, has_follower",
-    [(2, {"delay": 0}, False), (2, {}, True), (4, {"ranks_per_node": 2}, False)],
-    ids=str,
-)
-def test_all_ranks_choose_from_the_same_times(ranks, count, options, has_follower):
-    ranks(count, on_real_times, options, has_follower)
 
 
 @on_ranks(3)

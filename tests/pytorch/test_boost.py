@@ -1,14 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
 """Damped training at low learning rates. The C++ tests have the serial reference."""
 
-import copy
+from functools import partial
 
 import machine
 import pytest
 import torch
 import torch.distributed as dist
 from forking import on_ranks
-from reference import equal_on_all_ranks, flat, ours, theirs, train
+from reference import equal_on_all_ranks, expect_bitwise_resume, flat, ours, theirs, train
 from torch import nn
 
 RECOMMENDED = {"damping": 8, "delay": 1}
@@ -49,18 +49,15 @@ def fractions_left(make_optimizer, rates):
     return (errors(model, 0) / first).detach()
 
 
-def keep_up(options):
+@on_host
+@on_ranks(2)
+def test_every_group_keeps_up_with_adamw_at_a_third_of_its_rate():
     """The sharp direction moves at half of AdamW's pace at most, and the run has no warm-up."""
     rates = [1e-2, 1e-3, 2e-4]
     dense = fractions_left(theirs, [rate / 3 for rate in rates])
-    sparse = fractions_left(lambda model, params: ours(model, options, params), rates)
-    assert (sparse < dense + 0.02).all(), (sparse, dense)
-
-
-@on_host
-@pytest.mark.parametrize("more", [{}, OVERLAP])
-def test_every_group_keeps_up_with_adamw_at_a_third_of_its_rate(ranks, more):
-    ranks(2, keep_up, {**RECOMMENDED, **more})
+    for options in RECOMMENDED, {**RECOMMENDED, **OVERLAP}:
+        sparse = fractions_left(partial(ours, options=options), rates)
+        assert (sparse < dense + 0.02).all(), (options, sparse, dense)
 
 
 @on_host
@@ -69,14 +66,8 @@ def test_a_resume_within_a_window_is_bitwise():
     model, options = layers(2), {**RECOMMENDED, **OVERLAP, "lr": 1e-3}
     optimizer = ours(model, options)
     train(model, optimizer, 40, loss)
-    state, twin = copy.deepcopy(optimizer.state_dict()), layers(2)
-    twin.load_state_dict(model.state_dict())
-    resumed = ours(twin, options)
-    resumed.load_state_dict(state)
-    for each in (model, optimizer), (twin, resumed):
-        train(*each, range(40, 70), loss)
-        each[1].deliver()
-    assert torch.equal(flat(model), flat(twin))
+    twin = layers(2)
+    expect_bitwise_resume(model, optimizer, twin, ours(twin, options), range(40, 70), loss)
 
 
 @pytest.mark.gpu_only

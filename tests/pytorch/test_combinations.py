@@ -10,6 +10,7 @@ import scape
 import torch
 import torch.distributed as dist
 from combination_table import expect_a_case_per_row, refusals
+from forking import on_ranks
 from reference import flat, loss
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -182,7 +183,10 @@ def with_prerequisites(features):
     return features
 
 
-def refuse_all():
+@machine.fsdp2_averages
+@on_ranks(4)
+def test_every_row_is_refused():
+    expect_a_case_per_row("PyTorch", MESSAGES)
     mesh = make_mesh()
     for row in TABLE:
         print(row)
@@ -190,12 +194,6 @@ def refuse_all():
         features = {option} if relation == "without" else with_prerequisites({option, other})
         with pytest.raises(ValueError, match=MESSAGES[str(row)]):
             Job(mesh, features, on_one_layer=relation == "for").train()
-
-
-@machine.fsdp2_averages
-def test_every_row_is_refused(ranks):
-    expect_a_case_per_row("PyTorch", MESSAGES)
-    ranks(4, refuse_all)
 
 
 def unlisted_pairs():
@@ -206,19 +204,14 @@ def unlisted_pairs():
     return sorted({(*sorted(pair),) for pair in pairs if not any(map(pair.issuperset, excluded))})
 
 
-def train_all(pairs):
-    mesh = make_mesh()
-    for pair in pairs:
-        print(pair)
-        Job(mesh, set(pair)).train()
-
-
 @pytest.mark.parametrize("count", [2, 4])
-def test_every_other_pair_trains(ranks, count):
-    def ranks_needed(pair):
-        return 4 if {*DIMENSIONS, "ranks_per_node"}.intersection(pair) else 2
-
-    ranks(count, train_all, [pair for pair in unlisted_pairs() if ranks_needed(pair) == count])
+@on_ranks()
+def test_every_other_pair_trains(count):
+    mesh = make_mesh()
+    for pair in unlisted_pairs():
+        if count == (4 if {*DIMENSIONS, "ranks_per_node"}.intersection(pair) else 2):
+            print(pair)
+            Job(mesh, set(pair)).train()
 
 
 def test_every_option_is_in_the_sweep():

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from forking import on_ranks
 from functorch.compile import make_boxed_func, nop
-from reference import CLOSE, batch, gap, loss, no_warning, one_warning, ours, theirs, train
+from reference import CLOSE, batch, gap, loss, no_warning, one_warning, ours, step_on, theirs, train
 from torch import nn
 from torch._dynamo.backends.common import aot_autograd
 from torch._dynamo.backends.distributed import DDPOptimizer
@@ -91,9 +91,7 @@ def like_compiled_ddp():
     ddp = torch.compile(DistributedDataParallel(Net()), backend=other)
     dense = theirs(ddp)
     for step in range(3):
-        loss(ddp, step).backward()
-        dense.step()
-        dense.zero_grad()
+        step_on(loss(ddp, step), dense)
     assert other.graphs == 1 and gap(model, ddp) < CLOSE
 
     assert gap(pickle.loads(pickle.dumps(model)), copy.deepcopy(model)) == 0

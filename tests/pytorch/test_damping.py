@@ -19,6 +19,7 @@ from reference import (
     no_warning,
     one_warning,
     ours,
+    step_on,
     train,
 )
 from runs import WAYS, Run
@@ -27,6 +28,7 @@ from scape._comm import routes
 from scape._state.record import Record
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 on_host = pytest.mark.gloo_only("it does not depend on the device")
@@ -71,9 +73,7 @@ def same_as_on_the_host(short_bytes, options):
         optimizer = ours(model, {**options, "density": 0.02}, process_group=group)
         torch.manual_seed(dist.get_rank())
         for _ in range(4):
-            sum((p * torch.randn(p.shape).to(device)).sum() for p in model).backward()
-            optimizer.step()
-            optimizer.zero_grad()
+            step_on(sum((p * torch.randn(p.shape).to(device)).sum() for p in model), optimizer)
         optimizer.deliver()
         results.append(flat(model).cpu())
         stagings += filter(len, optimizer._replica.parameter_sets[0].comm.stagings)
@@ -201,8 +201,6 @@ def test_other_formats_adamw_and_a_failed_state():
 @pytest.mark.parametrize("kind", ["fsdp", "tp"])
 @on_ranks(4)
 def test_a_shard_is_a_matrix_of_its_own(kind):
-    from torch.distributed.fsdp import fully_shard
-
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicas", "model"))
     model, options = mlp(), {**RECIPE, "process_group": mesh.get_group("replicas")}
     if kind == "fsdp":

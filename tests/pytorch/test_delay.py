@@ -25,12 +25,14 @@ from reference import (
     mlp,
     no_warning,
     ours,
+    step_on,
     theirs,
     train,
 )
 from test_declared import TensorParallel, backward, grid, random, weights
 from torch.distributed import destroy_process_group
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 OVERLAP = {"overlap_backward": True, "buckets": 3}
 MODES = [{}, OVERLAP]
@@ -113,19 +115,14 @@ def test_so_are_other_options(ranks, count):
     ranks(count, equals_serial, modes, schedule, torch.bfloat16)
 
 
-def as_adamw():
+@on_ranks(2)
+def test_at_density_1_it_is_adamw_on_older_weights():
     twin = mlp()
     expected = [*serial(twin, theirs(twin), 6)]
     for mode in MODES:
         model = mlp()
         optimizer = ours(model, delay=1, delay_start=START, max_grad_norm=0.1, **mode)
-        distance = gap([*delayed(model, optimizer, 6)], expected)
-        assert distance < 1e-6
-    return distance
-
-
-def test_at_density_1_it_is_adamw_on_older_weights(ranks):
-    print("largest difference:", ranks(2, as_adamw)[0])
+        assert gap([*delayed(model, optimizer, 6)], expected) < 1e-6
 
 
 def split(**options):
@@ -159,8 +156,6 @@ def experts(**options):
 
 
 def fsdp2(**options):
-    from torch.distributed.fsdp import fully_shard
-
     mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("sparse", "shard"))
     model = fully_shard(mlp()[0], mesh=mesh["shard"])
     optimizer = ours(model, options, process_group=mesh.get_group("sparse"))
@@ -200,10 +195,7 @@ def overflows():
         scaler = scape.GradScaler(machine.device().type, init_scale=64)
         for step in range(8):
             before, bad = flat(model), step in (1, 3, 4, 5) and dist.get_rank() == 1
-            scaler.scale(loss(model, step) * (torch.inf if bad else 1)).backward()
-            scaler.step(optimizer)
-            scaler.update()
-            optimizer.zero_grad()
+            step_on(loss(model, step) * (torch.inf if bad else 1), optimizer, scaler)
             seen.append(scaler.get_scale())
             unchanged = torch.equal(before, flat(model))
             assert unchanged == optimizer.report()["skipped"] == (step in (1, 2, 4, 5, 6))
@@ -379,21 +371,18 @@ def test_the_next_step_raises_for_a_lost_rank(ranks, mode):
     assert answers[0] == answers[2] == "noticed"
 
 
-def leave_early(folder):
+@on_ranks(2)
+def test_destroying_the_groups_lets_the_step_in_flight_end(tmp_path):
     model, rank = mlp(), dist.get_rank()
     optimizer = ours(model, DELAYED, **OVERLAP)
     train(model, optimizer, 5)
     if rank == 1:
-        wait_for(folder / "leaving")
+        wait_for(tmp_path / "leaving")
     train(model, optimizer, [5])
-    (folder / "leaving").touch()
+    (tmp_path / "leaving").touch()
     if rank == 1:
         optimizer._replica.deliver()  # It needs rank 0's part of the step.
     backend = dist.get_backend()
     destroy_process_group()
-    dist.init_process_group(backend, f"file://{folder}/again", world_size=2, rank=rank)
-    return optimizer.report()["step"]
-
-
-def test_destroying_the_groups_lets_the_step_in_flight_end(ranks, tmp_path):
-    assert ranks(2, leave_early, tmp_path) == [4, 5]
+    dist.init_process_group(backend, f"file://{tmp_path}/again", world_size=2, rank=rank)
+    assert optimizer.report()["step"] == 4 + rank

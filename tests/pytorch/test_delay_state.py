@@ -13,7 +13,7 @@ import scape
 import torch
 import torch.distributed as dist
 from forking import on_ranks
-from reference import flat, loss, mlp, ours
+from reference import flat, loss, mlp, ours, step_on
 from runs import WAYS, Run
 from small_model import loss as counting_loss
 from test_delay import DELAYED, MODES, OVERLAP
@@ -31,10 +31,7 @@ def eventful(mode, saved=None, first=0, saves=False):
             states[step] = copy.deepcopy([part.state_dict() for part in parts])
         model[0].weight.requires_grad_(step not in (5, 6))
         bad = step in (3, 4) and dist.get_rank() == 1
-        scaler.scale(loss(model, step) * (torch.inf if bad else 1)).backward()
-        scaler.step(optimizer)
-        scaler.update()
-        optimizer.zero_grad()
+        step_on(loss(model, step) * (torch.inf if bad else 1), optimizer, scaler)
         seen.append((flat(model).tolist(), scaler.get_scale(), optimizer.gradient_norm().item()))
         report = optimizer.report()
         assert report["step"] == (step if step < DELAYED["ramp_steps"] else step - 1)
@@ -126,9 +123,7 @@ def test_an_optimizer_that_loses_its_step_in_flight_warns(options):
         optimizer = ours(model, DELAYED, **options)
         first = copy.deepcopy(optimizer.state_dict())
         for step in range(DELAYED["ramp_steps"] + 2):
-            loss(model, step).backward()
-            optimizer.step()
-            optimizer.zero_grad()
+            step_on(loss(model, step), optimizer)
         optimizer._replica.join()  # the tail refers to it
         end(optimizer, first)
         with warnings.catch_warnings(record=True) as caught:
@@ -171,7 +166,9 @@ def test_a_consolidated_state_lasts_until_the_state_changes():
         assert not is_whole(), change
 
 
-def ends_in_a_finalizer():
+@pytest.mark.gloo_only("bookkeeping on the host")
+@on_ranks(1)
+def test_a_finalizer_can_save_and_a_mixin_takes_part():
     saved = []
 
     class Tagged(torch.optim.Optimizer):
@@ -195,9 +192,4 @@ def ends_in_a_finalizer():
     trainer.itself, trainer.optimizer = trainer, Mixed(model.parameters(), ramp_steps=0)
     del trainer
     gc.collect()
-    return saved
-
-
-@pytest.mark.gloo_only("bookkeeping on the host")
-def test_a_finalizer_can_save_and_a_mixin_takes_part(ranks):
-    assert ranks(1, ends_in_a_finalizer) == [["saved"]]
+    assert saved == ["saved"]

@@ -4,18 +4,16 @@
 import copy
 from unittest import mock
 
-import machine
 import pytest
 import torch
 import torch.distributed as dist
 from forking import on_ranks
-from reference import equal_on_all_ranks, flat, gap, mlp, no_warning, ours, train
+from reference import equal_on_all_ranks, flat, gap, mlp, no_warning, nodes_mesh, ours, train
 from regrouping import Member
 from scape._model.parameters import local
 from test_delay import OVERLAP
 from torch import nn
 from torch.distributed import fsdp
-from torch.distributed.device_mesh import init_device_mesh
 from torch.nn import functional
 
 DAMPED = {"density": 0.1, "damping": 4, "delay": 1}
@@ -228,7 +226,7 @@ def test_a_mask_in_a_hook(ranks):
 @same_on_gpus
 @on_ranks(4)
 def test_with_fsdp2():
-    mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
+    mesh = nodes_mesh()
     options = {"process_group": mesh["between"].get_group()}
     first, second = mlp(), mlp()
     for model in first, second:

@@ -57,7 +57,11 @@ def copies_between_nodes(width, action):
     return copies
 
 
-def first_weights(width):
+@pytest.mark.parametrize(
+    ("count", "width"), [(4, 1), (4, 2), pytest.param(6, 2, marks=pytest.mark.slow)]
+)
+@on_ranks()
+def test_unequal_first_weights_leave_each_node_at_most_once(count, width):
     model, made = large_model(dist.get_rank()), []
     options = {"model": model, "ranks_per_node": width, "transport": "host", "delay": 1}
     copies = copies_between_nodes(
@@ -65,13 +69,6 @@ def first_weights(width):
     )
     assert all(map(torch.equal, model, large_model(0)))
     assert 1 <= copies[0] < 1.05 and max(copies) < 1.05, copies
-
-
-@pytest.mark.parametrize(
-    ("count", "width"), [(4, 1), (4, 2), pytest.param(6, 2, marks=pytest.mark.slow)]
-)
-def test_unequal_first_weights_leave_each_node_at_most_once(ranks, count, width):
-    ranks(count, first_weights, width)
 
 
 @pytest.mark.parametrize("joins", [False, True], ids=["constructor", "regroup"])

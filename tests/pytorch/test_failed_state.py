@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from forking import Failure, on_ranks
+from reference import step_on
 from saved_jobs import HALVES, LAST, NODES, OVERLAP, Job, by_tensor, expect_equal
 from scape._comm import standalone
 from scape._state import lone_saves, rank_files
@@ -259,9 +260,7 @@ def sharded_job():
     )
 
     def step():
-        model(torch.randn(4, 32) + dist.get_rank() // 2).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
+        step_on(model(torch.randn(4, 32) + dist.get_rank() // 2).square().mean(), optimizer)
 
     return model, optimizer, group, step
 

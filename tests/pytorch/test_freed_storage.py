@@ -13,6 +13,7 @@ import torch.distributed as dist
 from forking import on_ranks
 from reference import ADAM, SPARSE, equal_on_all_ranks, flat, loss, mlp, no_warning, ours, train
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 
 OVERLAP = {**SPARSE, "overlap_backward": True}
 
@@ -335,8 +336,6 @@ def test_one_gradient_is_checked_without_its_weight_and_leaves_autograd():
 
 @on_ranks(2)
 def test_fsdp2():
-    from torch.distributed.fsdp import fully_shard
-
     alone, _ = dist.new_subgroups(1)
     mesh = dist.init_device_mesh(machine.device().type, (2,))
     model = mlp()

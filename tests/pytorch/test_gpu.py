@@ -36,7 +36,9 @@ def stepped(device, kind=scape.SparseAdamW, dtype=torch.float32, around=None, **
     return torch.cat([p.detach().flatten() for p in weights]).cpu()
 
 
-def against_the_cpu():
+@pytest.mark.parametrize("count", [1, 2])
+@on_ranks()
+def test_weights_are_bitwise_those_of_the_cpu(count):
     gloo = dist.new_group(backend="gloo")
     for options in (
         {},
@@ -50,11 +52,6 @@ def against_the_cpu():
     ):
         expected = stepped("cpu", process_group=gloo, **options)
         assert torch.equal(stepped(machine.device(), **options), expected), options
-
-
-@pytest.mark.parametrize("count", [1, 2])
-def test_weights_are_bitwise_those_of_the_cpu(ranks, count):
-    ranks(count, against_the_cpu)
 
 
 class SideStream:
@@ -81,13 +78,10 @@ class SideStream:
         self.main.wait_stream(self.side)
 
 
-def on_side_streams():
-    assert torch.equal(stepped(machine.device(), around=SideStream), stepped(machine.device()))
-
-
 @pytest.mark.parametrize("count", [1, pytest.param(2, marks=pytest.mark.core)])
-def test_a_step_runs_on_the_current_stream(ranks, count):
-    ranks(count, on_side_streams)
+@on_ranks()
+def test_a_step_runs_on_the_current_stream(count):
+    assert torch.equal(stepped(machine.device(), around=SideStream), stepped(machine.device()))
 
 
 def with_another_current_device():
@@ -102,7 +96,9 @@ def test_another_device_may_be_current_during_a_step(ranks):
     ranks(2, with_another_current_device)
 
 
-def offloaded():
+@pytest.mark.parametrize("count", [1, pytest.param(2, marks=pytest.mark.core)])
+@on_ranks()
+def test_an_offloaded_residual_frees_gpu_memory_and_changes_no_bit(count):
     device = machine.device()
     assert torch.equal(stepped(device, offload_residual=True), stepped(device))
     sizes = []
@@ -113,12 +109,9 @@ def offloaded():
     assert sizes[0] - sizes[1] == pytest.approx(4 * model.weight.numel(), rel=0.01)
 
 
-@pytest.mark.parametrize("count", [1, pytest.param(2, marks=pytest.mark.core)])
-def test_an_offloaded_residual_frees_gpu_memory_and_changes_no_bit(ranks, count):
-    ranks(count, offloaded)
-
-
-def without_waiting():
+@pytest.mark.parametrize("count", [pytest.param(1, marks=pytest.mark.core), 2])
+@on_ranks()
+def test_an_ordinary_step_does_not_wait_for_the_device(count):
     for options in {}, {"max_grad_norm": 1.0}, {"offload_residual": True}:
         model = mlp()
         optimizer = ours(model, SPARSE, **options)
@@ -134,11 +127,6 @@ def without_waiting():
         optimizer.gradient_norm()
         torch.cuda.set_sync_debug_mode("default")
         assert not busy.query(), options
-
-
-@pytest.mark.parametrize("count", [pytest.param(1, marks=pytest.mark.core), 2])
-def test_an_ordinary_step_does_not_wait_for_the_device(ranks, count):
-    ranks(count, without_waiting)
 
 
 @on_ranks(1)

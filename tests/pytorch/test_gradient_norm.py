@@ -9,12 +9,11 @@ import pytest
 import torch
 import torch.distributed as dist
 from forking import on_ranks
-from reference import flat, loss, mlp, no_warning, ours, scape_warnings, train
+from reference import flat, loss, mlp, no_warning, nodes_mesh, ours, scape_warnings, train
 from regrouping import everyone
 from saved_jobs import NODES, OVERLAP
 from torch import nn
 from torch.distributed import fsdp
-from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.utils import clip_grad_value_
 
 DAMPED = {"density": 0.1, "damping": 4, "delay": 1, "max_grad_norm": 1.0, "lr": 1e-3}
@@ -207,7 +206,7 @@ def test_clipping_by_value_names_the_way_out():
 @machine.fsdp2_averages
 @on_ranks(4)
 def test_with_fsdp2():
-    mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
+    mesh = nodes_mesh()
     for options in {"delay": 0}, {}:
         fsdp.fully_shard(model := mlp(), mesh=mesh["within"])
         spike({**options, "process_group": mesh["between"].get_group()}, model)

@@ -1,14 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
 """With damping too, a weight whose gradient is always masked to zero stays as it is."""
 
-import copy
-
 import machine
 import pytest
 import torch
 import torch.distributed as dist
 from forking import on_ranks
-from reference import equal_on_all_ranks, flat, ours, train
+from reference import equal_on_all_ranks, expect_bitwise_resume, ours, train
 from torch import nn
 
 WIDTH = 32
@@ -81,10 +79,4 @@ def test_a_resume_is_bitwise():
         model, twin = network(nn.ReLU, masked), network(nn.ReLU, masked)
         optimizer = ours(model, RECIPE)
         train(model, optimizer, 3, loss)
-        twin.load_state_dict(model.state_dict())
-        resumed = ours(twin, RECIPE)
-        resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
-        for each in (model, optimizer), (twin, resumed):
-            train(*each, range(3, 40), loss)
-            each[1].deliver()
-        assert torch.equal(flat(model), flat(twin))
+        expect_bitwise_resume(model, optimizer, twin, ours(twin, RECIPE), range(3, 40), loss)

@@ -7,11 +7,10 @@ import scape
 import torch
 import torch.distributed as dist
 from forking import on_ranks
-from reference import batch, equal_on_all_ranks, scape_warnings, train
+from reference import batch, equal_on_all_ranks, nodes_mesh, scape_warnings, train
 from test_edited_weights import DAMPED, NODES, OVERLAP
 from torch import nn
 from torch.distributed import fsdp
-from torch.distributed.device_mesh import init_device_mesh
 
 
 class Recommender(nn.Module):
@@ -28,7 +27,13 @@ class Recommender(nn.Module):
         return (self.score(self.users(ids[:, 0]) + self.items(ids[:, 1:3])) - 1).square().mean()
 
 
-def trains(options, steps):
+@pytest.mark.gloo_only("the tables are broadcast like the initial weights")
+@pytest.mark.parametrize(
+    ("count", "options", "steps"),
+    [(2, {}, 130), (2, OVERLAP, 6), (2, {"delay": 0, **OVERLAP}, 6), (4, NODES, 6)],
+)
+@on_ranks()
+def test_it_trains_without_a_warning(count, options, steps):
     """The engines compare the ranks' weights at the start, after a load and for a new density."""
     model = Recommender()
     tables = {"params": [model.users.weight, model.items.weight]}
@@ -43,16 +48,7 @@ def trains(options, steps):
         train(model, optimizer, [203, 204], Recommender.loss)
         optimizer.deliver()
     assert equal_on_all_ranks(model.score) and model.loss(0) < 0.8 * first
-    return texts
-
-
-@pytest.mark.gloo_only("the tables are broadcast like the initial weights")
-@pytest.mark.parametrize(
-    ("count", "options", "steps"),
-    [(2, {}, 130), (2, OVERLAP, 6), (2, {"delay": 0, **OVERLAP}, 6), (4, NODES, 6)],
-)
-def test_it_trains_without_a_warning(ranks, count, options, steps):
-    assert not any(ranks(count, trains, options, steps))
+    assert not texts
 
 
 @pytest.mark.gloo_only("the tables are broadcast like the initial weights")
@@ -74,7 +70,7 @@ def test_only_a_declared_table_may_differ():
 @on_ranks(4)
 def test_with_fsdp2():
     """FSDP2 renormalizes a gathered copy, so the shards stay equal."""
-    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("between", "within"))
+    mesh = nodes_mesh()
     model = Recommender()
     fsdp.fully_shard(model, mesh=mesh["within"])
     fsdp.register_fsdp_forward_method(model, "loss")

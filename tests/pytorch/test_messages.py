@@ -66,7 +66,8 @@ def test_an_error_has_one_prefix():
     assert str(caught.value).count("scape") == 1
 
 
-def disagreements():
+@on_ranks(2)
+def test_a_disagreement_is_a_sentence():
     rank = dist.get_rank()
 
     def message(model, **options):
@@ -76,7 +77,7 @@ def disagreements():
 
     longer, with_buffer = nn.Linear(2, 2, bias=bool(rank)), nn.Linear(2, 2)
     with_buffer.register_buffer("mask", torch.ones(2, dtype=torch.int32 if rank else torch.int64))
-    return [
+    found = [
         message(mlp(), lr=rank / 2),
         message(mlp(), wire="float8" if rank else "float4"),
         message(nn.Linear(2, 2 + rank)),
@@ -84,10 +85,7 @@ def disagreements():
         message(with_buffer),
         message(mlp().double() if rank else mlp()),
     ]
-
-
-def test_a_disagreement_is_a_sentence(ranks):
-    expected = [
+    assert found == [
         "lr of group 0 is 0.5, which differs from 0.0 on rank 0",
         "wire is float8, which differs from float4 on rank 0",
         "the trained parameter 'weight' is number 0, with shape (3, 2) in float32, which differs "
@@ -97,4 +95,3 @@ def test_a_disagreement_is_a_sentence(ranks):
         "which differs from number 0, with shape (2,) in int64 on rank 0",
         "parameter '0.weight' is torch.float64, expected float32, bfloat16 or float16",
     ]
-    assert ranks(2, disagreements) == [expected, expected]

@@ -17,11 +17,11 @@ from reference import (
     CLOSE,
     DENSE,
     equal_on_all_ranks,
-    flat,
     gap,
     loss,
     mlp,
     no_warning,
+    nodes_mesh,
     one_warning,
     ours,
     scape_warnings,
@@ -82,7 +82,19 @@ def test_an_idle_replica_is_probed_ever_less_often():
     assert gaps == [4, 4, 8, 16, 32, 64, 272, 200, 200]
 
 
-def any_division(options):
+@pytest.mark.parametrize(
+    ("count", "options"),
+    [
+        pytest.param(2, {"overlap_backward": True, "delay": 1}, marks=pytest.mark.core),
+        (3, {}),
+        (2, {"delay": 1, "transport": "host"}),
+        (3, {"overlap_backward": True}),
+        (4, {"overlap_backward": True, "delay": 1, "ranks_per_node": 2}),
+    ],
+    ids=str,
+)
+@on_ranks()
+def test_any_division_gives_the_weights_of_the_whole_batch(count, options):
     model, twin, size = mlp(), mlp(), dist.get_world_size()
     optimizer, adamw = ours(model, max_grad_norm=CLIP, **options), theirs(twin)
     width = options.get("ranks_per_node", 1)
@@ -103,21 +115,6 @@ def any_division(options):
         whole_batch(twin, adamw, 9, size)
     assert gap(model, twin) < 2 * CLOSE and equal_on_all_ranks(model)
     assert division_of(optimizer) == []
-
-
-@pytest.mark.parametrize(
-    ("count", "options"),
-    [
-        pytest.param(2, {"overlap_backward": True, "delay": 1}, marks=pytest.mark.core),
-        (3, {}),
-        (2, {"delay": 1, "transport": "host"}),
-        (3, {"overlap_backward": True}),
-        (4, {"overlap_backward": True, "delay": 1, "ranks_per_node": 2}),
-    ],
-    ids=str,
-)
-def test_any_division_gives_the_weights_of_the_whole_batch(ranks, count, options):
-    ranks(count, any_division, options)
 
 
 @pytest.mark.parametrize("options", [{"delay": 1}, {}], ids=str)
@@ -213,9 +210,7 @@ def test_a_later_pass_is_refused_whichever_parameter_it_reaches(options):
 
 @on_ranks(4)
 def test_the_ranks_of_an_fsdp2_group_get_equally_many():
-    mesh = dist.device_mesh.init_device_mesh(
-        machine.device().type, (2, 2), mesh_dim_names=("between", "within")
-    )
+    mesh = nodes_mesh()
     model, twin = dist.fsdp.fully_shard(mlp(), mesh=mesh["within"]), mlp()
     group = mesh["between"].get_group()
     optimizer = ours(model, max_grad_norm=CLIP, process_group=group, delay=1)
@@ -298,7 +293,8 @@ def test_a_second_optimizer_divides_only_the_passes_of_a_loop(options):
         assert gap(model[0], twin[0]) < CLOSE
 
 
-def idle_first_rank():
+@on_ranks(2)
+def test_a_rank_without_micro_batches_takes_part():
     """Rank 0 never computes. It has to get the buffers, and a loss scale."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.BatchNorm1d(32), mlp()).to(machine.device())
@@ -312,12 +308,7 @@ def idle_first_rank():
             scaler.update()
         optimizer.deliver()
     assert model[0].num_batches_tracked == 8 and equal_on_all_ranks([*model.buffers()])
-    return flat(model)
-
-
-def test_a_rank_without_micro_batches_takes_part(ranks):
-    first, second = ranks(2, idle_first_rank)
-    assert torch.equal(first, second)
+    assert equal_on_all_ranks(model)
 
 
 def trained(shares, options, **more):

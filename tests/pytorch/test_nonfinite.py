@@ -9,7 +9,7 @@ import scape
 import torch
 import torch.distributed as dist
 from forking import on_ranks
-from reference import DENSE, SPARSE, equal_on_all_ranks, flat, loss, mlp, scape_warnings
+from reference import DENSE, SPARSE, equal_on_all_ranks, flat, loss, mlp, scape_warnings, step_on
 from regrouping import Member, everyone, fails
 from scape import _frameworks
 from torch import nn
@@ -104,18 +104,17 @@ def until_change(member, most, factor=1.0, scaler=None):
     """Returns the number of steps after which all want a change, or None."""
     scaler = scaler or scape.GradScaler(enabled=False)
     for count in range(1, most + 1):
-        scaler.scale(loss(member.model, count) * factor).backward()
-        scaler.step(member.optimizer)
-        scaler.update()
-        member.optimizer.zero_grad()
+        step_on(loss(member.model, count) * factor, member.optimizer, scaler)
         if _frameworks.change_agreed(member.optimizer):
             return count
     member.optimizer.deliver()
     return None
 
 
-def hidden_damage(options):
-    member, is_victim = started(options, watched=True), dist.get_rank() == 0
+@pytest.mark.parametrize("mode", SAMPLED)
+@on_ranks(2)
+def test_a_watched_step_sends_no_damaged_weight(mode):
+    member, is_victim = started(MODES[mode], watched=True), dist.get_rank() == 0
     weights = flat(member.model)
     for turn, tensor in enumerate(["spare", "master weights", "spare", "spare"]):
         assert not _frameworks.health(member.optimizer).dropped
@@ -134,11 +133,6 @@ def hidden_damage(options):
             member.regroup([0, 1])
         assert torch.equal(flat(member.model), weights)
     assert ("3 times" in _frameworks.health(member.optimizer).dropped) == is_victim
-
-
-@pytest.mark.parametrize("mode", SAMPLED)
-def test_a_watched_step_sends_no_damaged_weight(ranks, mode):
-    ranks(2, hidden_damage, MODES[mode])
 
 
 @pytest.mark.gloo_only("decided on the host")
@@ -172,8 +166,10 @@ def test_the_broadcast_of_buffers_leaves_a_nan_out():
     assert everyone(bool(member.model.seen.isfinite().all())) == [False, True]
 
 
-def sick_gradient(options):
-    member, is_victim = started(options, watched=True), dist.get_rank() == 0
+@pytest.mark.parametrize("mode", SAMPLED)
+@on_ranks(2)
+def test_only_the_rank_whose_gradient_stays_nonfinite_is_blamed(mode):
+    member, is_victim = started(MODES[mode], watched=True), dist.get_rank() == 0
     health, factor = _frameworks.health(member.optimizer), math.nan if is_victim else 1.0
     assert until_change(member, 4, factor) is None and until_change(member, 2) is None
     assert until_change(member, 10, factor)
@@ -185,15 +181,13 @@ def sick_gradient(options):
         member.optimizer.deliver()
 
 
-@pytest.mark.parametrize("mode", SAMPLED)
-def test_only_the_rank_whose_gradient_stays_nonfinite_is_blamed(ranks, mode):
-    ranks(2, sick_gradient, MODES[mode])
-
-
-def overflows(options):
+@pytest.mark.gloo_only("many steps")
+@pytest.mark.parametrize("mode", ["plain", pytest.param("both", marks=pytest.mark.slow)])
+@on_ranks(2)
+def test_a_loss_scale_that_is_too_large_blames_nobody(mode):
     """One rank needs a scale that is 2^9 times smaller, and then one has no data."""
-    member, is_victim = started(options, watched=True), dist.get_rank() == 0
-    spread = 2 if "delay" in options else 1
+    member, is_victim = started(MODES[mode], watched=True), dist.get_rank() == 0
+    spread = 2 if "delay" in MODES[mode] else 1
     hook = member.model[0].bias.register_hook(lambda gradient: gradient.half().float())
     for factors in (1, 512), (0, 512):
         scaler = scape.GradScaler(machine.device().type, 2.0**28)
@@ -206,9 +200,3 @@ def overflows(options):
     assert (
         _frameworks.regroup(member.optimizer, member.connect([0, 1]), is_victim).loss_scale == scale
     )
-
-
-@pytest.mark.gloo_only("many steps")
-@pytest.mark.parametrize("mode", ["plain", pytest.param("both", marks=pytest.mark.slow)])
-def test_a_loss_scale_that_is_too_large_blames_nobody(ranks, mode):
-    ranks(2, overflows, MODES[mode])

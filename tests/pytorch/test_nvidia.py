@@ -22,7 +22,7 @@ import torch.distributed as dist
 from collective_log import COLLECTIVES, logged
 from forking import TIMEOUT
 from manual_blocks import manual_blocks
-from reference import equal_on_all_ranks, mlp, ours, train
+from reference import equal_on_all_ranks, mlp, ours, step_on, train
 from scape._comm import aborts, routes, standalone, topology
 from scape._comm.communicator import Communicator
 from scape._comm.node import NodeCommunicator
@@ -58,9 +58,7 @@ class Job:
         torch.manual_seed(100 * step + dist.get_rank())
         weight = self.model.weight
         self.model.count.fill_(100 * (dist.get_rank() + 1) + step)
-        (weight * torch.randn(weight.shape).to(weight.device)).sum().backward()
-        self.optimizer.step()
-        self.optimizer.zero_grad()
+        step_on((weight * torch.randn(weight.shape).to(weight.device)).sum(), self.optimizer)
 
     def state(self):
         """All weights, and this rank's shard of the weights and of both moments."""

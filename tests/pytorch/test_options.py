@@ -17,6 +17,7 @@ from reference import (
     SPARSE,
     average,
     equal_on_all_ranks,
+    expect_bitwise_resume,
     flat,
     gap,
     loss,
@@ -200,12 +201,8 @@ def test_lag_and_offload_residual():
         options = {**SPARSE, "lag": lag, "offload_residual": offload}
         optimizer, resumed = ours(model, options), ours(twin, options)
         train(model, optimizer, 20)
-        twin.load_state_dict(model.state_dict())
-        resumed.load_state_dict(optimizer.state_dict())
-        for pair in (model, optimizer), (twin, resumed):
-            train(*pair, range(20, 40))
-        assert gap(model, twin) == 0 and equal_on_all_ranks(model)
-        assert loss(model, 99) < 0.5 * loss(mlp(), 99)
+        expect_bitwise_resume(model, optimizer, twin, resumed, range(20, 40))
+        assert equal_on_all_ranks(model) and loss(model, 99) < 0.5 * loss(mlp(), 99)
         ends[lag, offload] = flat(model), sum(optimizer.memory().values())
     assert gap(ends[1, False][0], ends[1, True][0]) == 0 < gap(ends[0, False][0], ends[1, True][0])
     assert ends[1, True][1] == pytest.approx(ends[1, False][1], rel=0.01)

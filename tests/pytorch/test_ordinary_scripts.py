@@ -129,7 +129,9 @@ def test_gradients_that_are_all_nan_do_not_count_as_averaged():
     assert optimizer.report()["skipped"]
 
 
-def leftover_clipping():
+@pytest.mark.parametrize("count", [1, 2])
+@on_ranks()
+def test_clipping_of_a_ranks_own_gradients_is_refused(count):
     optimizer = ours(model := mlp(), RECIPE)
     loss(model, 0).backward()
     clip_grad_norm_(model.parameters(), math.inf)  # This only measures the norm.
@@ -145,11 +147,6 @@ def leftover_clipping():
     train(model, optimizer, 1)
     assert gap(model, before) > 0
     optimizer.deliver()
-
-
-@pytest.mark.parametrize("count", [1, 2])
-def test_clipping_of_a_ranks_own_gradients_is_refused(ranks, count):
-    ranks(count, leftover_clipping)
 
 
 @pytest.mark.parametrize("end", ["deliver", "flush"])

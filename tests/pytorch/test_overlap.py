@@ -21,6 +21,7 @@ from reference import (
     are_freed,
     average,
     equal_on_all_ranks,
+    expect_bitwise_resume,
     flat,
     gap,
     loss,
@@ -33,6 +34,7 @@ from reference import (
 )
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.utils.checkpoint import checkpoint
 
 OVERLAP = {"overlap_backward": True, "buckets": 4}
@@ -247,11 +249,7 @@ def resumes_after_a_change_of_density(**options):
     optimizer.param_groups[0]["density"] = 0.3
     train(model, optimizer, range(5, 8))
     assert optimizer.report()["density"] == pytest.approx(0.32, abs=0.02)  # with the biases
-    twin.load_state_dict(model.state_dict())
-    resumed.load_state_dict(optimizer.state_dict())
-    train(model, optimizer, range(8, 11))
-    train(twin, resumed, range(8, 11))
-    assert torch.equal(flat(model), flat(twin))
+    expect_bitwise_resume(model, optimizer, twin, resumed, range(8, 11))
 
 
 def with_a_bfloat16_residual():
@@ -291,8 +289,6 @@ def test_on_two_ranks():
 
 
 def with_fsdp2():
-    from torch.distributed.fsdp import fully_shard
-
     mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("between", "within"))
     model, twin = mlp(), mlp()
     for module in model[0], model:

@@ -146,7 +146,8 @@ def test_a_large_bucket_is_sent_before_the_last_gradient():
     assert "all_to_all_single" in early
 
 
-def agrees_in_the_message_of_the_norm():
+@on_ranks(2)
+def test_the_agreement_takes_no_trip_of_its_own():
     weights = [nn.Parameter(torch.ones(16, 16, device=machine.device())) for _ in range(2)]
     optimizer = ours(None, SPARSE, weights, max_grad_norm=1.0, **OVERLAP)
     for _ in range(4):  # the last step has no audit
@@ -155,11 +156,10 @@ def agrees_in_the_message_of_the_norm():
             optimizer.step()
     gathers = [call for call in calls if call.name != "all_to_all_single"]
     assert len(gathers) == 3  # the norm, the changes and the next mask
-    return [int(entry["step"]) for entry in optimizer.adamw_state_dict()["state"].values()]
-
-
-def test_the_agreement_takes_no_trip_of_its_own(ranks):
-    assert ranks(2, agrees_in_the_message_of_the_norm) == [[4, 4]] * 2
+    assert [int(entry["step"]) for entry in optimizer.adamw_state_dict()["state"].values()] == [
+        4,
+        4,
+    ]
 
 
 @on_ranks(2)

@@ -209,7 +209,16 @@ def test_a_layer_that_is_idle_in_some_steps_takes_no_long_step():
         assert 1e-3 < expert.abs().max() < 6e-3, (make, options)
 
 
-def frozen(dtype, options):
+@pytest.mark.parametrize(
+    "count, dtype, options",
+    [
+        (2, torch.float32, {"wire": "float32"}),
+        (3, torch.bfloat16, {}),
+        (4, torch.float32, {"ranks_per_node": 2}),
+    ],
+)
+@on_ranks()
+def test_what_is_frozen_keeps_its_bits_and_resumes(count, dtype, options):
     model = mlp().to(dtype)
     groups = [{"params": model[0].parameters()}, {"params": model[2].parameters()}]
     optimizer = ours(model, {**SPARSE, **options}, groups)
@@ -229,18 +238,6 @@ def frozen(dtype, options):
         train(*pair, range(35, 40))
     assert gap(model, twin) == 0 < gap(model[0], first)
     assert equal_on_all_ranks(model)
-
-
-@pytest.mark.parametrize(
-    "count, dtype, options",
-    [
-        (2, torch.float32, {"wire": "float32"}),
-        (3, torch.bfloat16, {}),
-        (4, torch.float32, {"ranks_per_node": 2}),
-    ],
-)
-def test_what_is_frozen_keeps_its_bits_and_resumes(ranks, count, dtype, options):
-    ranks(count, frozen, dtype, options)
 
 
 @on_ranks(2)

@@ -129,14 +129,12 @@ def test_a_run_with_unusual_options_needs_no_pickle():
     assert equal_on_all_ranks(model)
 
 
-def announce_an_absurd_length():
+@pytest.mark.gloo_only("the limit does not depend on the device")
+@on_ranks(2)
+def test_a_message_beyond_the_limit_is_refused_before_it_is_received():
     comm = Communicator(None, torch.device("cpu"))
     if dist.get_rank() == 1:
-        return comm.gather_sizes(1 << 60)
+        comm.gather_sizes(1 << 60)
+        return
     with pytest.raises(ValueError, match=f"rank 1 has announced a message of {1 << 60} bytes"):
         comm.gather_objects(None)
-
-
-@pytest.mark.gloo_only("the limit does not depend on the device")
-def test_a_message_beyond_the_limit_is_refused_before_it_is_received(ranks):
-    ranks(2, announce_an_absurd_length)

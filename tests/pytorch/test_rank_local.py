@@ -25,6 +25,7 @@ from reference import (
     no_warning,
     one_warning,
     ours,
+    step_on,
     theirs,
     train,
 )
@@ -127,9 +128,7 @@ def test_the_result_is_that_of_ddp():
     train(model, ours(model), 4)
     wrapped, optimizer = DistributedDataParallel(twin), theirs(twin)
     for step in range(4):
-        loss(wrapped, step).backward()
-        optimizer.step()
-        optimizer.zero_grad()
+        step_on(loss(wrapped, step), optimizer)
     assert gap(everything(model), everything(twin)) < CLOSE
 
 
@@ -144,7 +143,9 @@ def test_broadcast_buffers_false_holds_from_the_start():
     assert model.count == dist.get_rank()
 
 
-def one_norm(options):
+@pytest.mark.parametrize("count, options", [(2, {}), (4, {"ranks_per_node": 2})])
+@on_ranks()
+def test_experts_of_any_shape_are_clipped_by_one_norm(count, options):
     width = 4 + dist.get_rank()
     model = Mixture(width)
     with no_warning():
@@ -152,11 +153,6 @@ def one_norm(options):
         train(model, optimizer, 4)
     assert gap(model, reference(Mixture(width), 4, clip=0.05)) < CLOSE
     assert equal_on_all_ranks(model.shared)
-
-
-@pytest.mark.parametrize("count, options", [(2, {}), (4, {"ranks_per_node": 2})])
-def test_experts_of_any_shape_are_clipped_by_one_norm(ranks, count, options):
-    ranks(count, one_norm, options)
 
 
 @on_ranks(2)
@@ -297,21 +293,18 @@ def test_a_resume_gives_every_rank_its_own(tmp_path):
             assert torch.equal(everything(resumed[0]), everything(run[0])), (options, load)
 
 
-def uneven_buffers(path):
+@on_ranks(2)
+def test_a_buffer_may_grow_and_exist_on_one_rank(tmp_path):
     def start(length):
         model = mlp()
         if dist.get_rank() == 1:
             model.register_buffer("seen", torch.arange(length, device=machine.device()))
         return model, ours(model, broadcast_buffers=False)
 
-    save_whole(*start(5), path)
+    save_whole(*start(5), path := tmp_path / "saved")
     model, optimizer = start(0)
     optimizer.load_state_dict(torch.load(path, "cpu")[1])
-    return [buffer.tolist() for buffer in model.buffers()]
-
-
-def test_a_buffer_may_grow_and_exist_on_one_rank(ranks, tmp_path):
-    assert ranks(2, uneven_buffers, tmp_path / "saved") == [[], [[0, 1, 2, 3, 4]]]
+    assert [buffer.tolist() for buffer in model.buffers()] == [[0, 1, 2, 3, 4]] * dist.get_rank()
 
 
 def incomplete_loads(path):

@@ -9,7 +9,7 @@ import pytest
 import scape
 import torch
 from forking import on_ranks
-from reference import flat, loss, mlp, no_warning, ours, theirs, train
+from reference import flat, loss, mlp, no_warning, ours, step_on, theirs, train
 from regrouping import Member
 from torch import nn
 
@@ -43,9 +43,7 @@ def test_64_steps_after_a_jump_apply_their_own_update(options):
             before = flat(twin)
             gradients = torch.autograd.grad(loss(fixed, step), [*fixed.parameters()])
             for net, each in (model, optimizer), (twin, undelayed):
-                sum((p * g).sum() for p, g in zip(net.parameters(), gradients)).backward()
-                each.step()
-                each.zero_grad()
+                step_on(sum((p * g).sum() for p, g in zip(net.parameters(), gradients)), each)
             assert torch.equal(flat(model), flat(twin) if JUMP <= step < JUMP + 64 else before)
         optimizer.deliver()
 
@@ -98,10 +96,7 @@ def test_an_overflow_in_the_pause_skips_one_step_and_halves_the_scale_once():
     scale, changed = scaler.get_scale(), []
     for step in range(4):
         before = flat(model)
-        scaler.scale(loss(model, step) * (math.inf if step == 1 else 1)).backward()
-        scaler.step(optimizer)
-        scaler.update()
-        optimizer.zero_grad()
+        step_on(loss(model, step) * (math.inf if step == 1 else 1), optimizer, scaler)
         changed.append(not torch.equal(flat(model), before))
     assert changed == [True, False, True, True]
     assert scaler.get_scale() == scale / 2 and optimizer.report()["skipped_steps"] == 1

@@ -24,6 +24,7 @@ from regrouping import TIMEOUT, Member, connect, everyone, fails
 from scape import _frameworks
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 OVERLAP = {"overlap_backward": True, "buckets": 2}
 PHASES = [[0, 1, 2], [0, 2], [1, 2, 0], [1]]  # the replicas, in their order
@@ -38,8 +39,6 @@ def global_loss(model: nn.Module, step: int, rank: int, size: int) -> torch.Tens
 def against_adamw(options: dict[str, Any], kind: str) -> float:
     width, shard = 1 if kind == "flat" else 2, None
     if kind == "fsdp2":
-        from torch.distributed.fsdp import fully_shard
-
         names = "between", "within"
         mesh = init_device_mesh(machine.device().type, (3, 2), mesh_dim_names=names)["within"]
         shard = partial(fully_shard, mesh=mesh)
@@ -254,8 +253,6 @@ def test_a_newcomer_that_differs_is_refused_and_the_others_go_on():
 @pytest.mark.gloo_only("decided on the host")
 @on_ranks(4)
 def test_refusals_of_replicas_with_several_ranks():
-    from torch.distributed.fsdp import fully_shard
-
     member, rank = Member(SPARSE, width=2), dist.get_rank()
     member.regroup([0, 1])
     member.train(2)
@@ -282,7 +279,10 @@ def test_refusals_of_replicas_with_several_ranks():
         optimizer.regroup(between)
 
 
-def agrees(options: dict[str, Any]) -> list[bool]:
+@pytest.mark.gloo_only("4 ranks for one byte")
+@pytest.mark.parametrize(("options", "step"), [({}, 2), ({"delay": 1, "delay_start": 0}, 3)])
+@on_ranks(4)
+def test_all_hear_of_one_wish_for_a_change_after_the_same_step(options, step):
     within = dist.new_subgroups(2)[0]
     options = {**SPARSE, "split": {within: "*"}, **options}
     member, answers = Member(options, width=2, shard=lambda model: None), []
@@ -294,13 +294,7 @@ def agrees(options: dict[str, Any]) -> list[bool]:
         member.train(1)
         answers.append(_frameworks.change_agreed(member.optimizer))
     member.optimizer.deliver()
-    return answers
-
-
-@pytest.mark.gloo_only("4 ranks for one byte")
-@pytest.mark.parametrize(("options", "step"), [({}, 2), ({"delay": 1, "delay_start": 0}, 3)])
-def test_all_hear_of_one_wish_for_a_change_after_the_same_step(ranks, options, step):
-    assert ranks(4, agrees, options) == [[i == step for i in range(5)]] * 4
+    assert answers == [i == step for i in range(5)]
 
 
 def resources() -> tuple[int, ...]:

@@ -24,6 +24,7 @@ from scape._comm import standalone
 from scape._comm.communicator import Communicator
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 SPARSE = {"density": 0.2, "ramp_steps": 0, "max_grad_norm": 1.0}
 MODES = {
@@ -226,29 +227,21 @@ def test_a_node_dies(ranks, mode, stride):
     ranks(6, partial(every_point, width=2), MODES[mode], [0], stride)
 
 
-def with_fsdp2(options: dict[str, Any], stride: int) -> None:
-    from torch.distributed.fsdp import fully_shard
-
-    mesh = init_device_mesh("cpu", (3, 2), mesh_dim_names=("between", "within"))["within"]
-    every_point(options, [1], stride, width=2, shard=partial(fully_shard, mesh=mesh))
-
-
 @pytest.mark.gloo_only("exhaustive")
 @pytest.mark.parametrize(("mode", "stride"), SAMPLED)
-def test_a_rank_of_a_replica_with_fsdp2_dies(ranks, mode, stride):
+@on_ranks(6)
+def test_a_rank_of_a_replica_with_fsdp2_dies(mode, stride):
     """Only one of the replica's two groups fails. No rank may be left in FSDP2's collectives."""
-    ranks(6, with_fsdp2, MODES[mode], stride)
-
-
-def with_stages(stride: int) -> None:
-    options = {**SPARSE, "pipeline_group": dist.new_subgroups(2)[0]}
-    every_point(options, [2], stride, width=2, shard=lambda model: None)
+    mesh = init_device_mesh("cpu", (3, 2), mesh_dim_names=("between", "within"))["within"]
+    every_point(MODES[mode], [1], stride, width=2, shard=partial(fully_shard, mesh=mesh))
 
 
 @pytest.mark.gloo_only("exhaustive")
 @pytest.mark.slow
-def test_a_pipeline_stage_dies(ranks):
-    ranks(6, with_stages, 5)
+@on_ranks(6)
+def test_a_pipeline_stage_dies():
+    options = {**SPARSE, "pipeline_group": dist.new_subgroups(2)[0]}
+    every_point(options, [2], 5, width=2, shard=lambda model: None)
 
 
 @pytest.mark.gloo_only("exhaustive")

@@ -61,7 +61,12 @@ def test_it_counts_once_in_the_norm_of_a_second_optimizer():
     assert run(2) == run(1)
 
 
-def released_state(release, case):
+@pytest.mark.filterwarnings("ignore:scape. the rank-local")
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("case", ["twice", "ignored"])
+@pytest.mark.parametrize("release", ["ea9d5b1", "90aeb4c"])
+@on_ranks()
+def test_states_of_releases_load(release, case, count):
     make = runpy.run_path(str(FIXTURES / "generate_pytorch.py"))["model_and_parameters"]
     saved = torch.load(FIXTURES / release / "pytorch" / f"{case}.pt", weights_only=True)
 
@@ -98,11 +103,3 @@ def released_state(release, case):
     weights = continued((model, optimizer))
     assert torch.equal(continued(resumed), weights)
     assert gap(continued(from_adamw), weights) < CLOSE
-
-
-@pytest.mark.filterwarnings("ignore:scape. the rank-local")
-@pytest.mark.parametrize("count", [2, 3])
-@pytest.mark.parametrize("case", ["twice", "ignored"])
-@pytest.mark.parametrize("release", ["ea9d5b1", "90aeb4c"])
-def test_states_of_releases_load(ranks, release, case, count):
-    ranks(count, released_state, release, case)

@@ -33,9 +33,12 @@ def from_rank_0(model, other):
         dist.broadcast(p.data, 0)
 
 
-def restores(cases):
+@on_ranks(2)
+def test_restored_weights_stay():
     """The run is that of a script which has called deliver() first."""
-    for replace, options, ends in cases:
+    cases = [(through_data, OVERLAP, False), (load, {}, True), (load, {"wire": "float32"}, False)]
+    cases += [(other_memory, OVERLAP, True), (from_rank_0, {"ranks_per_node": 2}, False)]
+    for replace, options, ends in machine.size(cases, emulated=cases[:1]):
         results = []
         for delivers in True, False:
             model = mlp().to(torch.bfloat16 if replace is other_memory else torch.float32)
@@ -55,12 +58,6 @@ def restores(cases):
         # deliver() also drops the updates that error feedback holds for a replaced tensor.
         assert ends or torch.equal(*results)
         assert gap(model, best) > 0 and equal_on_all_ranks(model)
-
-
-def test_restored_weights_stay(ranks):
-    cases = [(through_data, OVERLAP, False), (load, {}, True), (load, {"wire": "float32"}, False)]
-    cases += [(other_memory, OVERLAP, True), (from_rank_0, {"ranks_per_node": 2}, False)]
-    ranks(2, restores, machine.size(cases, emulated=cases[:1]))
 
 
 def swap_and_back(model, step):

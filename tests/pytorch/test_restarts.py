@@ -10,6 +10,7 @@ import torch
 from forking import on_ranks
 from reference import (
     equal_on_all_ranks,
+    expect_bitwise_resume,
     flat,
     gap,
     loss,
@@ -61,9 +62,10 @@ def test_a_reset_leaves_nothing(options):
     assert gap(model, mlp()) == 0
 
 
-def frozen_for_long(options):
+@on_ranks(2)
+def test_a_frozen_matrix_is_not_boosted_again_and_again():
     model = mlp()
-    optimizer = ours(model, options, lr=1e-5)
+    optimizer = ours(model, RECIPE, density=1, lr=1e-5)
     train(model, optimizer, 4)
     model[0].requires_grad_(False)
     train(model, optimizer, range(4, 12))
@@ -72,10 +74,6 @@ def frozen_for_long(options):
     train(model, optimizer, range(12, 14))
     optimizer.deliver()
     assert 0 < gap(model[0], frozen) < 1e-3 and equal_on_all_ranks(model)
-
-
-def test_a_frozen_matrix_is_not_boosted_again_and_again(ranks):
-    ranks(2, frozen_for_long, {**RECIPE, "density": 1})
 
 
 @on_ranks(2)
@@ -131,9 +129,4 @@ def test_a_frozen_parameter_may_have_the_name_of_a_trained_one():
 
     (model, optimizer), (other, resumed) = new(), new()
     train(model, optimizer, 3)
-    other.load_state_dict(model.state_dict())
-    resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
-    for net, opt in (model, optimizer), (other, resumed):
-        train(net, opt, range(3, 6))
-        opt.deliver()
-    assert torch.equal(flat(model), flat(other))
+    expect_bitwise_resume(model, optimizer, other, resumed, range(3, 6))

@@ -101,7 +101,9 @@ def test_the_nccl_ring_gathers_equal_blocks_without_broadcasts():
     assert all(block % 16 == 0 for block in blocks[1:] if block > 8)  # not the start check or sums
 
 
-def exchange_in_rounds() -> int:
+@pytest.mark.parametrize("count", [2, 3])
+@on_ranks()
+def test_a_chunked_all_to_all_delivers_every_element(count):
     """With a large eps, the first step shows the size of each element of the mean gradient."""
     weight = nn.Parameter(torch.zeros(2048, 2048, device=machine.device()))
     optimizer = scape.SparseAdamW([weight], 1.0, eps=1.0, density=1, wire="float32")
@@ -111,11 +113,6 @@ def exchange_in_rounds() -> int:
         optimizer.step()
     mean = values * (dist.get_world_size() + 1) / 2
     assert (weight + mean / (mean + 1)).abs().max() < 1e-5
-    return sum(call.name == "all_to_all_single" for call in calls)
-
-
-@pytest.mark.parametrize("count", [2, 3])
-def test_a_chunked_all_to_all_delivers_every_element(ranks: Ranks, count: int) -> None:
-    # Of two ranks, the second round holds only a rank's own shard.
-    rounds = count - 1 if ranks.device_type == "cpu" else 1  # on NCCL each would take a trip
-    assert ranks(count, exchange_in_rounds) == [rounds] * count
+    # Of two ranks, the second round holds only a rank's own shard. On NCCL each would take a trip.
+    rounds = 1 if machine.on_gpu() else count - 1
+    assert sum(call.name == "all_to_all_single" for call in calls) == rounds

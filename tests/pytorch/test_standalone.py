@@ -15,6 +15,8 @@ import pytest
 import scape
 import torch
 import torch.distributed as dist
+from forking import on_ranks
+from reference import step_on
 from scape._comm import collectives, lifeline, standalone, topology
 from scape._comm.communicator import Communicator
 from scape._comm.private_groups import PrivateGroups
@@ -39,21 +41,16 @@ def trained(group, **options):
     optimizer = scape.SparseAdamW(model.parameters(), **how)
     torch.manual_seed(dist.get_rank(group))
     for _ in range(3):
-        model(torch.randn(4, 32).to(machine.device())).square().sum().backward()
-        optimizer.step()
-        optimizer.zero_grad()
+        step_on(model(torch.randn(4, 32).to(machine.device())).square().sum(), optimizer)
     optimizer.deliver()
     optimizer.report()  # It waits for the worker's last job, which holds the group.
     return model.weight.detach()
 
 
-def compare_with_default_group(options):
-    return torch.equal(trained(None, **options), trained(connect(), **options))
-
-
 @pytest.mark.parametrize("options", [{}, {"delay": 1, "delay_start": 1}], ids=["plain", "delayed"])
-def test_it_trains_like_the_default_group(ranks, options):
-    assert ranks(2, compare_with_default_group, options) == [True, True]
+@on_ranks(2)
+def test_it_trains_like_the_default_group(options):
+    assert torch.equal(trained(None, **options), trained(connect(), **options))
 
 
 def numbers():
@@ -118,7 +115,9 @@ def test_a_collective_without_its_peer_raises_and_closes_the_group(ranks, capfd)
         assert ranks(2, outlive_a_peer) == [False, False]
 
 
-def close_within_a_message():
+@pytest.mark.gloo_only("about gloo's transport")
+@on_ranks(2)
+def test_closing_ends_a_wait_for_a_message_that_has_begun():
     group, size = connect(), 64 << 20  # more than the sockets hold
     comm = Communicator(group, machine.device())
     comm.connect(pairwise=True)
@@ -137,15 +136,11 @@ def close_within_a_message():
             wait(True)
     finally:
         os.kill(processes[1], signal.SIGCONT)
-    return True
 
 
 @pytest.mark.gloo_only("about gloo's transport")
-def test_closing_ends_a_wait_for_a_message_that_has_begun(ranks):
-    assert ranks(2, close_within_a_message)[1] is True
-
-
-def drop_within_a_collective():
+@on_ranks(2)
+def test_a_closed_group_ends_without_waiting_for_a_collective_that_has_begun():
     group = connect()
     Communicator(group, machine.device()).connect(pairwise=True)
     processes, rank = collectives.objects_of(group, os.getpid()), group.rank()
@@ -159,15 +154,12 @@ def drop_within_a_collective():
     del group
     gc.collect()
     os.kill(processes[1], signal.SIGCONT)
-    return ended() is None
+    assert ended() is None
 
 
-@pytest.mark.gloo_only("about gloo's transport")
-def test_a_closed_group_ends_without_waiting_for_a_collective_that_has_begun(ranks):
-    assert ranks(2, drop_within_a_collective) == [True, True]
-
-
-def wait_for_nobody():
+@pytest.mark.gloo_only("NCCL's own timeout ends its setup")
+@on_ranks(2)
+def test_connecting_ends_at_the_timeout_or_on_request():
     if dist.get_rank() == 0:
         with pytest.raises(scape.PeerError):
             connect("late", timedelta(seconds=0.5))
@@ -177,15 +169,11 @@ def wait_for_nobody():
             standalone.connect(
                 dist.HashStore(), 0, 2, machine.device(), LONG, address="127.0.0.1", lifeline=line
             )
-    return True
 
 
-@pytest.mark.gloo_only("NCCL's own timeout ends its setup")
-def test_connecting_ends_at_the_timeout_or_on_request(ranks):
-    assert all(ranks(2, wait_for_nobody))
-
-
-def counts_after_each():
+@pytest.mark.gloo_only("counts gloo's sockets")
+@on_ranks(2)
+def test_a_group_ends_with_its_last_reference():
     counts = []
     for i in range(3):
         group = connect(str(i))
@@ -195,9 +183,4 @@ def counts_after_each():
         del group
         gc.collect()
         counts.append((len(os.listdir("/proc/self/fd")), len(dist.distributed_c10d._world.pg_map)))
-    return counts
-
-
-@pytest.mark.gloo_only("counts gloo's sockets")
-def test_a_group_ends_with_its_last_reference(ranks):
-    assert all(len(set(counts)) == 1 for counts in ranks(2, counts_after_each))
+    assert len(set(counts)) == 1

@@ -30,6 +30,7 @@ from saved_jobs import (
 )
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 
@@ -222,8 +223,6 @@ def test_released_states_with_placeholders_are_converted(release, case):
 @pytest.mark.slow
 @on_ranks(4)
 def test_the_replicas_of_an_fsdp2_model_exchange_their_parts(tmp_path):
-    from torch.distributed.fsdp import fully_shard
-
     mesh = init_device_mesh(machine.device().type, (2, 2), mesh_dim_names=("replicas", "fsdp"))
 
     def make(**options):

@@ -78,7 +78,16 @@ def through_a_file(state):
     return torch.load(file, weights_only=True)
 
 
-def there_and_back(options):
+OVERLAP = {"overlap_backward": True, "buckets": 4}
+NODES = {"ranks_per_node": 2}
+
+
+@pytest.mark.parametrize(
+    "count, options",
+    [(3, {}), (4, NODES), (2, OVERLAP), pytest.param(4, OVERLAP | NODES, marks=pytest.mark.slow)],
+)
+@on_ranks()
+def test_a_run_switches_from_adamw_and_back(count, options):
     def make():
         torch.manual_seed(0)
         model = nn.Sequential(*mlp(), nn.Unflatten(1, (2, 4, 4)), nn.Conv2d(2, 2, 3, padding=1))
@@ -101,18 +110,6 @@ def there_and_back(options):
     del second  # with overlap_backward it would take the gradients
     train(model, third, range(10, 15))
     assert gap(model, twin) < CLOSE
-
-
-OVERLAP = {"overlap_backward": True, "buckets": 4}
-NODES = {"ranks_per_node": 2}
-
-
-@pytest.mark.parametrize(
-    "count, options",
-    [(3, {}), (4, NODES), (2, OVERLAP), pytest.param(4, OVERLAP | NODES, marks=pytest.mark.slow)],
-)
-def test_a_run_switches_from_adamw_and_back(ranks, count, options):
-    ranks(count, there_and_back, options)
 
 
 @pytest.mark.parametrize("options", [{}, pytest.param(OVERLAP, marks=pytest.mark.slow)])

@@ -9,6 +9,7 @@ import scape
 import torch
 import torch.distributed as dist
 from forking import on_ranks
+from reference import step_on
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from traffic import Traffic
@@ -41,9 +42,7 @@ def count_steps():
 
     def train(steps):
         for _ in range(steps):
-            module(torch.randn(64, WIDTH).to(machine.device())).square().mean().backward()
-            optimizer.step()
-            optimizer.zero_grad()
+            step_on(module(torch.randn(64, WIDTH).to(machine.device())).square().mean(), optimizer)
         dist.barrier()
 
     torch.manual_seed(dist.get_rank())

@@ -13,12 +13,12 @@ import torch
 import torch.distributed as dist
 from forking import on_ranks
 from manual_blocks import manual_blocks
-from reference import equal_on_all_ranks, flat, loss, mlp, ours, train
+from reference import equal_on_all_ranks, flat, loss, mlp, nodes_mesh, ours, train
 from regrouping import Member
 from runs import WAYS, Run
 from scape._comm.transport import is_staged
 from test_regroup_failures import ALL, MODES, dies_in_a_step, every_point
-from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 RECOMMENDED = {"damping": 4, "delay": 1, "max_grad_norm": 0.1}
 OVERLAPPED = {**RECOMMENDED, "overlap_backward": True, "buckets": 2}
@@ -42,9 +42,7 @@ def nodes_job(options, **more):
 
 
 def fsdp2_job(options, **more):
-    from torch.distributed.fsdp import fully_shard
-
-    mesh = init_device_mesh("cuda", (2, 2), mesh_dim_names=("between", "within"))
+    mesh = nodes_mesh()
     model = fully_shard(mlp(), mesh=mesh["within"])
     return model, ours(model, options, process_group=mesh["between"].get_group(), **more)
 

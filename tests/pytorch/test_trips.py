@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from collective_log import logged
 from forking import on_ranks
+from reference import step_on
 from scape._comm import communicator
 from scape._comm.host import mailbox
 from torch import nn
@@ -99,9 +100,7 @@ def record_steps():
         optimizer = scape.SparseAdamW(model.parameters(), ramp_steps=0, model=model, **options)
         with logged() as calls:
             for step in range(12):
-                model(torch.randn(4, 128)).square().sum().backward()
-                optimizer.step()
-                optimizer.zero_grad()
+                step_on(model(torch.randn(4, 128)).square().sum(), optimizer)
                 optimizer._replica.settle()
                 events.append(("mark", (case, step)))
         assert all("posted" in call.arguments for call in calls)
@@ -137,9 +136,7 @@ def record_delayed_steps(is_long, overlaps):
     optimizer = scape.SparseAdamW(model.parameters(), model=model, **options)
     assert mailbox.mailbox_of(optimizer._replica.comm.group).connections == 1 + is_long
     for step in range(8):
-        model(torch.randn(4, 128)).square().sum().backward()
-        optimizer.step()
-        optimizer.zero_grad()
+        step_on(model(torch.randn(4, 128)).square().sum(), optimizer)
         optimizer._replica.join()
         events.append(("mark", step))
     optimizer.deliver()

@@ -104,7 +104,9 @@ def at_first_weights(part, step):
     return sum((p * gradient).sum() for p, gradient in zip(part.parameters(), gradients))
 
 
-def frozen_and_unused(options):
+@pytest.mark.parametrize("count, options", [(2, {}), (3, PLAIN), (4, {"ranks_per_node": 2})])
+@on_ranks()
+def test_unfreezing_gives_a_matrix_the_updates_of_an_unused_one(count, options):
     runs = [Run(Schedule(3, freezes=freezes), options) for freezes in (True, False)]
     frozen, unused = (run.train(16, loss=at_first_weights) for run in runs)
     before = flat(frozen.model[0])
@@ -123,22 +125,6 @@ def frozen_and_unused(options):
         assert gap(a, b) < 0.002 * gap(b, start)
 
 
-@pytest.mark.parametrize("count, options", [(2, {}), (3, PLAIN), (4, {"ranks_per_node": 2})])
-def test_unfreezing_gives_a_matrix_the_updates_of_an_unused_one(ranks, count, options):
-    ranks(count, frozen_and_unused, options)
-
-
-def resumes(schedule, options, dtype):
-    expected = Run(schedule, options, dtype).train(20).weights()
-    run = Run(schedule, options, dtype).train(3)
-    for step in range(3, 15):
-        saved, run = run, Run(schedule, options, dtype)
-        run.optimizer.load_state_dict(copy.deepcopy(saved.optimizer.state_dict()))
-        run.model.load_state_dict(saved.model.state_dict())
-        run.train(step, step + 1)
-    assert torch.equal(run.train(15, 20).weights(), expected)
-
-
 @pytest.mark.parametrize(
     "count, schedule, options, dtype",
     [
@@ -149,8 +135,16 @@ def resumes(schedule, options, dtype):
     ],
     ids=str,
 )
-def test_a_checkpoint_from_any_step_resumes_bitwise(ranks, count, schedule, options, dtype):
-    ranks(count, resumes, schedule, options, dtype)
+@on_ranks()
+def test_a_checkpoint_from_any_step_resumes_bitwise(count, schedule, options, dtype):
+    expected = Run(schedule, options, dtype).train(20).weights()
+    run = Run(schedule, options, dtype).train(3)
+    for step in range(3, 15):
+        saved, run = run, Run(schedule, options, dtype)
+        run.optimizer.load_state_dict(copy.deepcopy(saved.optimizer.state_dict()))
+        run.model.load_state_dict(saved.model.state_dict())
+        run.train(step, step + 1)
+    assert torch.equal(run.train(15, 20).weights(), expected)
 
 
 def deferred_of(optimizer):

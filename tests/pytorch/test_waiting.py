@@ -96,18 +96,15 @@ def test_the_watching_thread_keeps_no_wait_that_has_ended():
     assert ended() is None
 
 
-def traced():
+@pytest.mark.gloo_only("the emulator has no profiler")
+@pytest.mark.skipif(torch.__version__ < "2.8", reason="the profiler sees only its own thread")
+@on_ranks(2)
+def test_a_trace_has_the_phases_the_transfer_and_the_wait():
     model = mlp()
     optimizer = ours(model, DELAYED)
     everywhere = torch.profiler._ExperimentalConfig(profile_all_threads=True)
     with torch.profiler.profile(experimental_config=everywhere) as profile:
         train(model, optimizer, range(2))
         optimizer.deliver()
-    return {event.name for event in profile.events()}
-
-
-@pytest.mark.gloo_only("the emulator has no profiler")
-@pytest.mark.skipif(torch.__version__ < "2.8", reason="the profiler sees only its own thread")
-def test_a_trace_has_the_phases_the_transfer_and_the_wait(ranks):
     names = "collect", "hand_over", "transfer", "update_delayed", "messages", "wait"
-    assert {f"scape::{name}" for name in names} <= ranks(2, traced)[0]
+    assert {f"scape::{name}" for name in names} <= {event.name for event in profile.events()}

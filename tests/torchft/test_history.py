@@ -12,6 +12,7 @@ import scape
 import torch
 import torch.distributed as dist
 from fleet import loss_of, network, weights_of
+from forking import on_ranks
 from scape import _frameworks
 from scape.integrations.torchft._copies import Copy
 from scape.integrations.torchft._history import History
@@ -78,7 +79,9 @@ def received(theirs, own, allow_pickle=False):
     return box.value
 
 
-def data_and_pickles():
+@on_host
+@on_ranks(1)
+def test_nothing_is_unpickled_unasked():
     data = [
         *(None, True, 2**80, float("-inf"), "é", b"", b"\xff", (1, [2]), {3}, {(1, 2): 3}),
         *(Counter("aab"), OrderedDict(a=1), defaultdict(list, a=[1]), deque([1], 5)),
@@ -95,12 +98,8 @@ def data_and_pickles():
     assert received([Fraction(1, 3)], [Fraction(0)], allow_pickle=True) == [Fraction(1, 3)]
 
 
-@on_host
-def test_nothing_is_unpickled_unasked(ranks):
-    ranks(1, data_and_pickles)
-
-
-def healthy_steps():
+@on_ranks(1)
+def test_a_snapshot_neither_waits_nor_allocates_nor_copies_weights():
     script, addresses = Everything(delay=1), []
     history = History(script.optimizer, [script])
     for _ in range(4):
@@ -114,11 +113,9 @@ def healthy_steps():
     script.optimizer.deliver()
 
 
-def test_a_snapshot_neither_waits_nor_allocates_nor_copies_weights(ranks):
-    ranks(1, healthy_steps)
-
-
-def repeats():
+@on_host
+@on_ranks(1)
+def test_an_update_is_applied_once_also_through_a_checkpoint():
     script = Everything()
     history = History(optimizer := script.optimizer, [script])
     change(history, optimizer, failed=False)
@@ -142,11 +139,8 @@ def repeats():
 
 
 @on_host
-def test_an_update_is_applied_once_also_through_a_checkpoint(ranks):
-    ranks(1, repeats)
-
-
-def between_steps():
+@on_ranks(1)
+def test_only_what_will_run_again_is_taken_back():
     script = Everything()
     history = History(optimizer := script.optimizer, [box := Box(0)])
     change(history, optimizer, failed=False)
@@ -160,11 +154,6 @@ def between_steps():
         box.value = kept = box.value + 1
         change(history, optimizer, failed=True)
         assert box.value == kept
-
-
-@on_host
-def test_only_what_will_run_again_is_taken_back(ranks):
-    ranks(1, between_steps)
 
 
 def leader_is_lost_in_a_change():

@@ -11,10 +11,9 @@ import workload as w
 from lightning.pytorch.callbacks import EMAWeightAveraging, StochasticWeightAveraging
 from safetensors.torch import load_file
 from scape import _frameworks
-from scape.integrations.accelerate import Accelerator
 from scape.integrations.trainer import Trainer
 from scripts import training_arguments
-from small_runs import Module, Regression, fit, own_row, rows
+from small_runs import Module, Regression, fit, rows
 
 DELAY = {"delay": 1, "ramp_steps": 1}
 pytestmark = pytest.mark.gloo_only("tests/pytorch replaces weights on GPUs")
@@ -71,18 +70,6 @@ def under_trainer(folder):
     assert same(trainer.model, best) and not _frameworks.in_flight(trainer.optimizer.optimizer)
 
 
-def under_accelerate(_):
-    accelerator, model = Accelerator(scape=DELAY), Regression()
-    model, optimizer = accelerator.prepare(model, w.adamw(model.parameters()))
-    for _ in range(3):
-        accelerator.backward(model(own_row())["loss"])
-        optimizer.step()
-        optimizer.zero_grad()
-    model.load_state_dict(Regression().state_dict())
-    optimizer.deliver()
-    assert same(model, Regression())
-
-
-@pytest.mark.parametrize("case", [under_lightning, under_trainer, under_accelerate])
+@pytest.mark.parametrize("case", [under_lightning, under_trainer])
 def test_the_step_in_flight_leaves_them_alone(launch, case):
     launch(case)

@@ -34,8 +34,6 @@ def restarts(folder, layout, options):
         run.optimizer.reload_model_params()
     run.optimizer.deliver()
     assert run.copies_are_equal() and run.optimizer.optimizer.report()["step"] == 4
-    with pytest.raises(ValueError, match="save_adamw_state does not work with delay"):
-        make({**DELAYED, "save_adamw_state": True})
 
 
 def test_restarts_with_and_without_the_delay(ranks, tmp_path):

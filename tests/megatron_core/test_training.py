@@ -181,9 +181,7 @@ def test_unsupported_settings_are_refused():
         ({"adam": {"optimizer": "sgd", "log_num_zeros_in_grad": True}}, "'sgd' and .*; .*zeros"),
         ({"adam": {"fp16": True}}, "use bf16"),
         ({"ddp": OVERLAP, "calculate_per_token_loss": True}, "before the tokens are counted"),
-        ({"scape": {**SPARSE, "overlap_backward": True}}, "follows overlap_grad_reduce"),
         ({"scape": {"desnity": 0.1}}, "'desnity' is not one of the options"),
-        ({"scape": {**SPARSE, "lag": 0}}, "lag must be 1 or more"),
         ({"scape": {**SPARSE, "ranks_per_node": 3}}, "do not divide into nodes of 3"),
         ({"scape": {"damping": 0}}, "ramp_steps"),
     ]:

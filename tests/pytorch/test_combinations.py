@@ -20,14 +20,14 @@ pytestmark = pytest.mark.gloo_only("the refusals do not depend on the device")
 
 TABLE = refusals("PyTorch")
 MESSAGES = {
-    "delay_start without delay": "delay_start needs delay",
+    "delay_start without delay": "delay_start needs delay=1",
     "least_density without damping": "least_density needs .* damping",
     "least_density with lag=0": "least_density needs .* a lag of 1",
     "least_density with lag>1": "least_density needs .* a lag of 1",
     "also_steps with unequal least_density": "least_density must be the same",
-    "buckets with lag=0": "buckets needs the mask",
-    "overlap_backward with lag=0": "overlap_backward needs the mask",
-    "a bfloat16 residual with lag=0": "'bfloat16' needs the mask",
+    "buckets with lag=0": "buckets needs the mask before the gradients",
+    "overlap_backward with lag=0": "overlap_backward needs the mask.* lag must be 1",
+    "a bfloat16 residual with lag=0": "'bfloat16' needs the mask.* lag must be 1",
     "delay with lag=0": "lag must be 1, not 0",
     "delay with lag>1": "lag must be 1, not 2",
     "delay with rank-local parameters": "delay cannot train the rank-local",
@@ -43,7 +43,7 @@ MESSAGES = {
     "also_steps with unequal overlap_backward": "overlap_backward must be the same",
     "also_steps with unequal delay": "delay, .* must be the same",
     "also_steps with unequal delay_start": "at which it starts, must be the same",
-    "also_steps with a second max_grad_norm": "also_steps has max_grad_norm",
+    "also_steps with a second max_grad_norm": "also_steps has max_grad_norm=2",
     "also_steps with a second pipeline_group": "also_steps has another pipeline_group",
     "regroup with average_gradients": "regroup cannot move .* average_gradients",
     "regroup with a device mesh across replicas": "spans the replicas",

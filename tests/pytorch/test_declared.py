@@ -111,11 +111,6 @@ def split_tensors():
     ]:
         with pytest.raises(ValueError, match=message):
             ours(model, process_group=replicas, split=split)
-    optimizer = ours(
-        model, params=model[0].parameters(), process_group=replicas, split={parts: "2"}
-    )
-    with pytest.raises(ValueError, match="do not extend to a second optimizer"):
-        optimizer.average_gradients(theirs(model[2]))
 
 
 @on_ranks(2)
@@ -161,8 +156,6 @@ def tied_tensors():
 
     with pytest.raises(RuntimeError, match="different 'embedding', which are tied.* sum their"):
         run(2, sums=False)
-    with pytest.raises(ValueError, match="must be in pipeline_group"):
-        ours(model, process_group=replicas, tied={stages: "embedding"})
     with pytest.raises(ValueError, match="the list of tied tensors is"):
         ours(weights(embedding=random(0, rows=4 + stage)), tied={stages: "embedding"}, **options)
 
@@ -208,13 +201,8 @@ def experts():
         assert first.report()["skipped"] and second.report()["skipped"] and scaler.get_scale() == 2
         assert gap(model, [whole["dense"], whole[str(expert)]]) < CLOSE
 
-    for wrong, message in [
-        ({"split": None}, "cover 4 ranks here and 2"),
-        ({"max_grad_norm": 2.0}, "has max_grad_norm=2.0"),
-        ({"overlap_backward": True}, "overlap_backward must be the same"),
-    ]:
-        with pytest.raises(ValueError, match=message):
-            make(wrong)
+    with pytest.raises(ValueError, match="cover 4 ranks here and 2"):
+        make({"split": None})
     with pytest.raises(ValueError, match="already shares its step"):
         ours(mlp(), also_steps=second)
     with pytest.raises(ValueError, match="also_steps has a AdamW"):

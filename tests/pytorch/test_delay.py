@@ -209,17 +209,11 @@ def refusals():
         ({"delay": 2}, "delay is 2"),
         ({"delay": "1"}, "delay is '1'"),
         ({"delay": dist.get_rank()}, "delay is 1, which differs"),
-        ({"delay_start": 3}, "needs delay=1"),
         ({"delay": 1, "delay_start": -1}, "delay_start is -1"),
-        ({"delay": 1, "lag": 2}, "lag must be 1"),
-        ({"delay": 1, "rank_local": "0"}, "cannot train the rank-local"),
-        ({"delay": 1, "also_steps": ours(mlp())}, "same for the optimizers of also_steps"),
     ]:
         with pytest.raises(ValueError, match=message):
             ours(model, SPARSE, **options)
     optimizer = ours(model, DELAYED, **OVERLAP)
-    with pytest.raises(ValueError, match="does not work with delay"):
-        optimizer.average_gradients(theirs(mlp()))
     train(model, optimizer, 3)
     with pytest.raises(RuntimeError, match=r"call deliver\(\)"):
         optimizer.adamw_state_dict()

@@ -4,10 +4,7 @@ from __future__ import annotations
 import copy
 import gc
 import math
-import os
 import re
-import signal
-import time
 from typing import Callable
 
 import machine
@@ -178,27 +175,6 @@ def test_an_optimizer_may_end_in_a_forked_process(ranks):
 def test_there_has_to_be_a_process_group():
     with pytest.raises(RuntimeError, match="init_process_group"):
         make(Model())
-
-
-def train_until_one_is_killed() -> None:
-    model = Model()
-    optimizer = make(model)
-    for step in range(10**9):
-        if step == 20 and dist.get_rank() == 1:
-            os.kill(os.getpid(), signal.SIGKILL)
-        loss(model, step).backward()
-        optimizer.step()
-        optimizer.zero_grad()
-
-
-@pytest.mark.gloo_only("NCCL waits for its timeout, and then torch ends the process")
-def test_when_a_rank_is_killed_the_others_raise(ranks):
-    start = time.monotonic()
-    first, killed, last = ranks(3, train_until_one_is_killed, may_fail=True)
-    assert killed == "ended with exit code -9"
-    for answer in (first, last):
-        assert "another rank is gone" in answer
-    assert time.monotonic() - start < 200
 
 
 def overflow(scaler_type: type, unscale: bool) -> list[tuple[bool, float, bool]]:

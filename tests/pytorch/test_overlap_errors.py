@@ -24,11 +24,8 @@ OVERLAP = {"overlap_backward": True, "buckets": 4}
 
 def bad_arguments():
     for options, message in [
-        ({"overlap_backward": True, "lag": 0}, "overlap_backward needs .* lag must be 1"),
-        ({"residual_dtype": "bfloat16", "lag": 0}, "bfloat16' needs .* lag must be 1"),
         ({"residual_dtype": torch.float16}, "residual_dtype is 'float16'"),
         ({"overlap_backward": "no"}, "overlap_backward is 'no'"),
-        ({"buckets": 4, "lag": 0}, "buckets needs the mask before the gradients"),
         ({**OVERLAP, "buckets": 0}, "buckets is 0"),
         ({**OVERLAP, "buckets": 2.5}, "buckets is 2.5"),
         ({**OVERLAP, "buckets": 1 + dist.get_rank()}, "buckets is 2, which differs"),

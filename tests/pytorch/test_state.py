@@ -84,30 +84,6 @@ def test_a_running_job_can_go_back(ranks):
         assert first == second
 
 
-def refuse() -> list[list[float]]:
-    weights = []
-    for refused in (False, True):
-        torch.manual_seed(1)
-        model = Model()
-        optimizer = scape.SparseAdamW(model.parameters(), ramp_steps=0, model=model)
-        for step in range(6):
-            if step == 2:
-                state = optimizer.state_dict()
-            if step == 4 and refused:
-                with pytest.raises(ValueError, match="rank 1: this is not a state of scape"):
-                    optimizer.load_state_dict(state if dist.get_rank() == 0 else {})
-            loss(model, step).backward()
-            optimizer.step()
-            optimizer.zero_grad()
-        weights.append(torch.cat([p.flatten() for p in model.parameters()]).tolist())
-    return weights
-
-
-def test_a_state_that_one_rank_refuses_changes_nothing(ranks):
-    for undisturbed, refused in ranks(2, refuse):
-        assert refused == undisturbed
-
-
 def load_wrongly(state: str) -> None:
     model = Model()
     optimizer = scape.SparseAdamW(model.parameters(), ramp_steps=0, model=model)

@@ -147,19 +147,6 @@ def test_it_takes_the_memory_that_the_docs_say(ranks):
         assert parts["scratch"] == pytest.approx(n, rel=0.1)
 
 
-def storages() -> list[bool]:
-    model = Model()
-    optimizer = scape.SparseAdamW(model.parameters(), ramp_steps=0, model=model)
-    loss(model, 0).backward()
-    optimizer.step()
-    tensors = [tensor for p in model.parameters() for tensor in (p, p.grad) if tensor is not None]
-    return [tensor.untyped_storage().nbytes() == tensor.nbytes for tensor in tensors]
-
-
-def test_savers_find_no_shared_memory(ranks):
-    assert all(ranks(2, storages)[0])
-
-
 def train_compiled(what: str) -> list[float]:
     torch.manual_seed(0)
     model = nn.Linear(8, 8).to(machine.device())

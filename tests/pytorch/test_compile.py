@@ -130,6 +130,11 @@ def compiled_function():
 def test_the_overlap_is_kept():
     with no_warning():
         like_compiled_ddp()
+
+
+@on_ranks(1)
+def test_so_it_is_for_a_model_that_was_compiled_first_and_for_a_function():
+    with no_warning():
         compiled_first("absent", fullgraph=True)
         compiled_function()
 

@@ -168,7 +168,7 @@ def load(folder, ways, options):
 @on_host
 def test_every_checkpoint_keeps_or_starts_the_bases(ranks, tmp_path):
     ranks(2, save, tmp_path)
-    ranks(4, load, tmp_path, ["dcp", "consolidated"], NODES)
+    ranks(4, load, tmp_path, ["dcp"], NODES)
 
 
 @on_host

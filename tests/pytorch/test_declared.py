@@ -3,6 +3,8 @@
 
 The gradients are given and not computed, so that a rank's part is a slice of the whole."""
 
+import functools
+
 import machine
 import pytest
 import scape
@@ -61,6 +63,7 @@ def equal_in(group, tensor):
     return torch.equal(first, tensor)
 
 
+@functools.cache  # Each new group costs connections and threads.
 def grid():
     """Returns this rank's replica and part, and the groups of the replicas and of the parts."""
     mesh = init_device_mesh(machine.device().type, (dist.get_world_size() // 2, 2))

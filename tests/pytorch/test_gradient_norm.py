@@ -59,9 +59,11 @@ def test_a_spike_shows_on_the_recommended_path(ranks):
     ranks(2, spike, OVERLAP, None, 1, SPIKE + 3)
 
 
-def spikes():
+@on_host
+@on_ranks(2)
+def test_a_spike_shows_in_every_mode():
     undamped = {"damping": 0, "ramp_steps": 0, "delay": 0}
-    for options in {}, {"delay": 0}, {"max_grad_norm": math.inf}, NODES, undamped:
+    for options in {}, {"delay": 0}, {"max_grad_norm": math.inf}, undamped:
         spike(options)
         spike({**options, **OVERLAP})
     spike(OVERLAP, micro_batches=3)
@@ -72,8 +74,10 @@ def spikes():
 
 
 @on_host
-def test_a_spike_shows_in_every_mode(ranks):
-    ranks(4, spikes)
+@on_ranks(4)
+def test_a_spike_shows_with_nodes():
+    spike(NODES)
+    spike({**NODES, **OVERLAP})
 
 
 def skips(options, clear, model=None, spikes=(5, 15)):

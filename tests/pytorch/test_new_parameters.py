@@ -67,20 +67,21 @@ def finetune(make, change, model=None, at=3, steps=6, **more):
     return model, optimizer
 
 
-def like_adamw(options):
+@on_host
+@pytest.mark.parametrize(
+    "count, options", [(3, {}), (3, OVERLAP), (4, NODES), (4, {**OVERLAP, **NODES})]
+)
+@on_ranks()
+def test_dense_training_is_adamws(count, options):
     def make(model, params):
         return ours(model, DENSE, params, max_grad_norm=0.1, **options)
 
-    for change, at in (unfreeze, 3), (add_group, 3), (append, 2), (unfreeze, 0), (add_group, 0):
+    # Nodes matter for when the engines are rebuilt, and not for how a change is noticed.
+    changes = [(unfreeze, 3), (add_group, 0), (add_group, 3), (append, 2), (unfreeze, 0)]
+    for change, at in changes[:2] if "ranks_per_node" in options else changes:
         with no_warning():
             model, _ = finetune(make, change, at=at)
         assert gap(model, finetune(theirs, change, at=at, clip=0.1)[0]) < CLOSE, (change, at)
-
-
-@on_host
-@pytest.mark.parametrize("options", [{}, OVERLAP, NODES, {**OVERLAP, **NODES}])
-def test_dense_training_is_adamws(ranks, options):
-    ranks(4 if "ranks_per_node" in options else 3, like_adamw, options)
 
 
 @on_host

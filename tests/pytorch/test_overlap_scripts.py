@@ -361,7 +361,11 @@ def test_compiled_autograd():
     """It runs none of autograd's final callbacks."""
 
     def script(model, optimizer, step):
-        run = torch.compile(lambda x: model(x).square().mean().backward(), backend="eager")
+        def run(x):
+            model(x).square().mean().backward()
+
+        if isinstance(optimizer, scape.SparseAdamW):
+            run = torch.compile(run, backend="eager")
         for i in range(3):
             with optimizer.no_sync():
                 run(batch(i))

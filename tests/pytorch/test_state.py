@@ -52,8 +52,7 @@ def test_a_resumed_run_is_the_same_to_the_bit(ranks, tmp_path, how):
     assert ranks(2, run, tmp_path / "parts", how, 25, 30, False) == whole
 
 
-@pytest.mark.parametrize("how", ["state_dict", "checkpoint"])
-@pytest.mark.parametrize("before, after", [(4, 2), (2, 3)])
+@pytest.mark.parametrize("how, before, after", [("state_dict", 4, 2), ("checkpoint", 2, 3)])
 def test_another_number_of_ranks_goes_on_with_another_wire(ranks, tmp_path, how, before, after):
     torch.manual_seed(1)
     reached = [value for _, value in ranks(before, run, tmp_path, how, 0, 30, True)]

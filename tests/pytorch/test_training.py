@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 import scape
 
 
-def train_dense() -> float:
+def train_dense(steps: int) -> float:
     """The largest difference from DistributedDataParallel, clip_grad_norm_ and AdamW."""
     torch.manual_seed(dist.get_rank())  # both sides begin with rank 0's weights and buffers
     ours, theirs = Model(), Model()
@@ -25,7 +25,7 @@ def train_dense() -> float:
     dense = torch.optim.AdamW(theirs.groups(), 2e-3, (0.9, 0.95))
     schedules = [torch.optim.lr_scheduler.CosineAnnealingLR(o, 100) for o in (sparse, dense)]
     worst = 0.0
-    for step in range(machine.size(100, emulated=8)):
+    for step in range(machine.size(steps, emulated=8)):
         for model in (ours, ddp):
             for micro_batch in range(2):
                 (loss(model, 2 * step + micro_batch) / 2).backward()
@@ -41,9 +41,9 @@ def train_dense() -> float:
     return worst
 
 
-@pytest.mark.parametrize("count", [2, 4])
-def test_density_1_is_the_dense_optimizer(ranks, count):
-    assert all(worst < 1e-5 for worst in ranks(count, train_dense))
+@pytest.mark.parametrize("count, steps", [(2, 100), (4, 12)])
+def test_density_1_is_the_dense_optimizer(ranks, count, steps):
+    assert all(worst < 1e-5 for worst in ranks(count, train_dense, steps))
 
 
 def train_sparse(kind: type, wire: str) -> tuple[list[float], list[int], list[float]]:

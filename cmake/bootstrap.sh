@@ -98,19 +98,29 @@ build() {
   cmake --build "$@" --parallel "$jobs" || fail "the build in $1 failed"
 }
 
-# demo <program in build/demo/examples> <suite> <seeds> [--resume]
+# demo <program in build/demo/examples> <option of it>...
 demo() {
-  out=${SCAPE_OUT:-scape-demo}
+  program=$1
+  shift
   # shellcheck disable=SC2086
   install_packages $build_tools $example_libraries
   configure "$source/build/demo" -DSCAPE_BUILD_TESTS=OFF -DSCAPE_BUILD_BENCH=OFF \
     -DSCAPE_REQUIRE_DEPENDENCIES=ON
-  build "$source/build/demo" --target "${1##*/}"
+  build "$source/build/demo" --target "${program##*/}"
   say "training into $out"
-  "$source/build/demo/examples/$1" --suite "$2" --steps 2000 --seeds "$3" --out "$out" ${4:+"$4"} ||
+  "$source/build/demo/examples/$program" "$@" --steps 2000 --out "$out" ||
     fail 'the training did not finish'
   [ -s "$out/report.html" ] || fail "the training left no $out/report.html"
   say "done: $(cd "$out" && pwd)/report.html"
+}
+
+# quick_demo [--resume]. The learning rate is dense AdamW's best for this model.
+quick_demo() {
+  # A demo of release 0.9.0 or earlier continues with its model, which is the program's default.
+  if [ $# -eq 0 ] || ! grep -qs 'width 64, context 64' "$out/report.html"; then
+    set -- --width 32 --heads 2 --context 32 --batch 2 --lr 2.2e-2 "$@"
+  fi
+  demo train_gpt_quick --suite quick --seeds 3 "$@"
 }
 
 # run_tests <ON, to include the long ones and those of the package>
@@ -191,9 +201,10 @@ jobs=${SCAPE_JOBS:-$(nproc 2>/dev/null || echo 2)}
 export GLIBC_TUNABLES="glibc.malloc.hugetlb=1${GLIBC_TUNABLES:+:$GLIBC_TUNABLES}"
 case $#:${1:-} in
   *:demo)
+    out=${SCAPE_OUT:-scape-demo}
     case $* in
-      demo | 'demo --resume') demo train_gpt_quick quick 3 "${2:-}" ;;
-      'demo --all' | 'demo --all --resume') demo train_gpt/train_gpt demo 1 "${3:-}" ;;
+      demo | 'demo --resume') shift && quick_demo "$@" ;;
+      'demo --all' | 'demo --all --resume') shift 2 && demo train_gpt/train_gpt --suite demo "$@" ;;
       *) fail 'usage: sh cmake/bootstrap.sh demo [--all] [--resume]' ;;
     esac
     ;;

@@ -38,9 +38,12 @@ target_compile_options(scape_eigen INTERFACE
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-O3")
   target_compile_options(scape_eigen INTERFACE "$<$<CONFIG:Release>:-O2;-fvect-cost-model=dynamic>")
 endif()
+target_compile_options(scape_eigen INTERFACE
+  $<$<COMPILE_LANG_AND_ID:CXX,GNU>:--param=ggc-min-heapsize=1000000>)  # KiB before GCC collects
 
 add_library(scape_gpt STATIC support/corpus.cpp support/gpt.cpp)
 target_link_libraries(scape_gpt PUBLIC scape_eigen PRIVATE scape::scape)
+set_target_properties(scape_gpt PROPERTIES UNITY_BUILD ON)
 target_compile_definitions(scape_gpt PUBLIC SCAPE_EXAMPLES_CORPUS="${SCAPE_EXAMPLES_CORPUS}")
 if(SCAPE_MPI)
   target_link_libraries(scape_gpt PUBLIC scape::mpi)
@@ -50,7 +53,7 @@ endif()
 # These files are not optimized, so link them last: the linker keeps the first copy of an inline
 # function, which should be the optimized one.
 add_library(train_gpt_support STATIC
-  train_gpt/migrations.cpp train_gpt/report.cpp train_gpt/settings.cpp)
+  train_gpt/checkpoints.cpp train_gpt/migrations.cpp train_gpt/report.cpp train_gpt/settings.cpp)
 target_link_libraries(train_gpt_support PRIVATE scape_report)
 target_compile_definitions(train_gpt_support PRIVATE
   SCAPE_EXAMPLES_CORPUS="${SCAPE_EXAMPLES_CORPUS}")

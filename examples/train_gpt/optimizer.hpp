@@ -9,9 +9,12 @@
 #include <istream>
 #include <optional>
 #include <scape/checkpoint.hpp>
+#include <scape/comm/threads.hpp>
 #include <scape/context/host.hpp>
 #include <scape/layout.hpp>
+#include <scape/optim/adamw.hpp>
 #include <scape/optim/options.hpp>
+#include <scape/optim/sparse_optimizer.hpp>
 #include <scape/workspace.hpp>
 #include <span>
 #include <stdexcept>
@@ -64,20 +67,32 @@ class host_optimizer : public rank_optimizer {
     return optimizer_.deliver(ctx_, weights);
   }
   [[nodiscard]] std::int64_t calls() const override { return optimizer_.calls(); }
-  void save(scape::checkpoint_directory& to, std::span<float const> weights) override {
+  // The compiler would instantiate these three for inlining, in spite of `extern template`.
+  [[gnu::noinline]] void save(scape::checkpoint_directory& to,
+                              std::span<float const> weights) override {
     to.save(ctx_, optimizer_, weights);
   }
-  std::optional<scape::loaded_checkpoint> load(scape::checkpoint_directory& from,
-                                               std::span<float> weights) override {
+  [[gnu::noinline]] std::optional<scape::loaded_checkpoint> load(
+      scape::checkpoint_directory& from, std::span<float> weights) override {
     return from.load(ctx_, optimizer_, weights);
   }
-  void load(std::span<std::istream* const> files) override { optimizer_.load(ctx_, files); }
+  [[gnu::noinline]] void load(std::span<std::istream* const> files) override {
+    optimizer_.load(ctx_, files);
+  }
 
  protected:
   scape::host_buffer storage_, scratch_;
   scape::host_context ctx_;
   Optimizer optimizer_;
 };
+
+//! The demo's optimizer. checkpoints.cpp compiles its saves and loads.
+using demo_optimizer =
+    host_optimizer<scape::sparse_optimizer<scape::adamw, scape::thread_communicator>>;
+extern template void demo_optimizer::save(scape::checkpoint_directory&, std::span<float const>);
+extern template std::optional<scape::loaded_checkpoint> demo_optimizer::load(
+    scape::checkpoint_directory&, std::span<float>);
+extern template void demo_optimizer::load(std::span<std::istream* const>);
 
 //! One with options.buckets.
 template <class Optimizer>

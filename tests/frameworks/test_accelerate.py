@@ -17,6 +17,7 @@ from accelerate import (
     DistributedDataParallelKwargs,
 )
 from forking import on_ranks
+from reference import equal_on_all_ranks
 from scape.integrations._shared import saving
 from scape.integrations.accelerate import Accelerator
 from torch.optim import AdamW, lr_scheduler
@@ -106,7 +107,8 @@ def test_clipping():
         optimizer.step()
 
 
-def separate_calls_and_two_models(folder):
+@on_ranks(2)
+def test_separate_calls_and_two_models():
     accelerator = Accelerator(scape={"total_steps": 8})
     torch.manual_seed(dist.get_rank())
     model = torch.nn.Sequential(linear()[0], linear()[0])
@@ -122,15 +124,12 @@ def separate_calls_and_two_models(folder):
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.25e-3)
     with raises("this AdamW was replaced"):
         original.step()
-    return [p.tolist() for p in model.parameters()]
+    assert equal_on_all_ranks(model)
 
 
-def test_separate_calls_and_two_models(launch):
-    first, second = launch(separate_calls_and_two_models)
-    assert first == second
-
-
-def buffers(folder, broadcast):
+@pytest.mark.parametrize("broadcast", [True, False])
+@on_ranks(2)
+def test_broadcast_buffers_of_ddp_is_followed(broadcast):
     handler = DistributedDataParallelKwargs(broadcast_buffers=broadcast)
     accelerator = Accelerator(kwargs_handlers=[handler], scape={"total_steps": 8})
     model = torch.nn.BatchNorm1d(4)
@@ -138,16 +137,12 @@ def buffers(folder, broadcast):
     torch.manual_seed(dist.get_rank())
     accelerator.backward(model(torch.randn(8, 4).to(machine.device())).pow(3).sum())
     optimizer.step()
-    return model.running_mean.tolist()
+    assert equal_on_all_ranks(model.running_mean) == broadcast
 
 
-@pytest.mark.parametrize("broadcast", [True, False])
-def test_broadcast_buffers_of_ddp_is_followed(launch, broadcast):
-    first, second = launch(buffers, broadcast)
-    assert (first == second) == broadcast
-
-
-def uneven_inputs(folder, options):
+@pytest.mark.parametrize("options", [{"damping": 8, "delay": 1}, {"density": 1}], ids=str)
+@on_ranks(2)
+def test_join_uneven_inputs(options):
     accelerator, (model, optimizer) = Accelerator(scape={"total_steps": 6, **options}), linear()
     loader = torch.utils.data.DataLoader(torch.randn(5, 64, generator=torch.Generator()))
     schedule = lr_scheduler.LinearLR(optimizer, 1, 0.1, 12)
@@ -162,12 +157,7 @@ def uneven_inputs(folder, options):
                 own += 1
     assert own == 6 - 2 * dist.get_rank() and len(loader) == 3
     assert optimizer.optimizer.report()["step"] == 5 and schedule.scheduler.last_epoch == 12
-    return model.weight.detach()
-
-
-@pytest.mark.parametrize("options", [{"damping": 8, "delay": 1}, {"density": 1}], ids=str)
-def test_join_uneven_inputs(launch, options):
-    assert torch.equal(*launch(uneven_inputs, options))
+    assert equal_on_all_ranks(model.weight)
 
 
 @on_ranks(2)

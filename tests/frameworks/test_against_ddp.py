@@ -7,9 +7,8 @@ import math
 
 import machine
 import pytest
-import torch
-import torch.distributed as dist
 import workload as w
+from reference import equal_on_all_ranks
 from scripts import SCRIPTS
 
 
@@ -20,12 +19,6 @@ def distance(a, b):
 def relative_distance(run, reference):
     moved = (reference.weights() - reference.initial).norm()
     return ((run.weights() - reference.weights()).norm() / moved).item()
-
-
-def same_on_all_ranks(tensor):
-    first = tensor.clone()
-    dist.broadcast(first, 0)
-    return torch.equal(first, tensor)
 
 
 def counted(script, run):
@@ -46,7 +39,7 @@ def compare(folder, script, variant):
     options = {**w.NO_RECIPE, "overlap_masks": False}
     sparse = counted(script, w.Run(folder / "sparse", options, variant))
     assert sparse.densities[w.STEPS // 4 - 2] > 0.15 > sparse.densities[w.STEPS // 4]
-    assert same_on_all_ranks(sparse.weights())
+    assert equal_on_all_ranks(sparse.weights())
     resumed = w.Run(folder / "resumed", w.NO_RECIPE, variant, resume=sparse.folder)
     true_norms = w.Shadow(resumed).norms
     script(resumed)
@@ -99,7 +92,7 @@ def overflow_on_one_rank(folder, script):
     )
     assert dense.scaler.get_scale() == ddp.scaler.get_scale() == 512
     assert dense.lrs == ddp.lrs
-    assert same_on_all_ranks(dense.weights())
+    assert equal_on_all_ranks(dense.weights())
     if script is not SCRIPTS["Lightning"]:  # which advances its schedule anyway
         assert dense.lrs[3] == dense.lrs[4]
     assert not math.isfinite(dense.norms[3])

@@ -11,13 +11,12 @@ import torch.distributed as dist
 import workload as w
 from forking import on_ranks
 from lightning.pytorch.callbacks import ThroughputMonitor
-from reference import no_warning, one_warning
+from reference import equal_on_all_ranks, no_warning, one_warning
 from safetensors.torch import load_file
 from scape._step.sketch import Sketch
 from scape.integrations.accelerate import Accelerator
 from scripts import SCRIPTS
 from small_runs import RUNS, STEPS, Module, Regression, fit, own_row, with_trainer
-from test_against_ddp import same_on_all_ranks
 
 DELAY = {"delay": 1}
 OVERLAP = {"overlap_backward": True, "buckets": 3}
@@ -40,7 +39,7 @@ def test_a_resume_is_bitwise_and_the_last_checkpoint_is_complete(tmp_path, frame
     # 4 bits can round the effect of a short delay away.
     mode = {**mode, "ramp_steps": 1, "wire": "bfloat16"}
     plain, whole = script(tmp_path / "plain", mode), script(tmp_path / "whole", {**mode, **DELAY})
-    assert not torch.equal(whole, plain) and same_on_all_ranks(whole)
+    assert not torch.equal(whole, plain) and equal_on_all_ranks(whole)
     assert torch.equal(
         script(tmp_path / "again", {**mode, **DELAY}, tmp_path / "whole" / file), whole
     )
@@ -61,7 +60,7 @@ def test_an_early_delay_needs_damping_which_alone_has_no_warm_up(tmp_path, frame
     warnings.filterwarnings("error", "scape")
     damped = {**DELAY, **OVERLAP, "damping": 4}
     whole = script(tmp_path / "whole", damped)
-    assert same_on_all_ranks(whole)
+    assert equal_on_all_ranks(whole)
     assert torch.equal(script(tmp_path / "no warm-up", {**damped, "ramp_steps": 0}), whole)
     assert torch.equal(script(tmp_path / "again", damped, tmp_path / "whole" / file), whole)
 
@@ -77,7 +76,7 @@ def test_norms_are_known_one_step_late_and_overflows_at_once(tmp_path, framework
         run = w.Run(tmp_path / "a", options, "fp16-scaler", overflow_at=w.SAVED_STEP - 1)
         SCRIPTS[framework](run)
     assert waits.call_count == 2
-    assert run.scaler.get_scale() == 512 and same_on_all_ranks(run.weights())
+    assert run.scaler.get_scale() == 512 and equal_on_all_ranks(run.weights())
     assert run.norms[1] == run.norms[2] != run.norms[3] and 0 not in run.norms, run.norms
     repeated = [step for step in range(1, w.STEPS) if run.lrs[step] == run.lrs[step - 1]]
     assert repeated == ([] if framework == "Lightning" else [w.SAVED_STEP]), (repeated, run.norms)

@@ -163,12 +163,14 @@ class WithBackbone(Regression):
         self.first.requires_grad_(self.current_epoch > 1)
 
 
-def backbone_finetuning(folder):
+@on_host
+@on_ranks(2)
+def test_backbone_finetuning_trains_and_resumes(tmp_path):
     def run(options, name, resume=None, **more):
-        saver = ModelCheckpoint(folder / name, "{epoch}", save_top_k=-1)
+        saver = ModelCheckpoint(tmp_path / name, "{epoch}", save_top_k=-1)
         callbacks = [BackboneFinetuning(unfreeze_backbone_at_epoch=1), saver]
         more.update(max_epochs=3, callbacks=callbacks, ckpt_path=resume, **OWN_DATA)
-        return fit(folder, options, WithBackbone(), epoch(), **more)[1]
+        return fit(tmp_path, options, WithBackbone(), epoch(), **more)[1]
 
     # DDP averages only the gradients that it was built for, so the reference is a dense run.
     start, dense = w.flat(WithBackbone().parameters()), run(w.DENSE, "dense")
@@ -180,12 +182,6 @@ def backbone_finetuning(folder):
     assert torch.cosine_similarity(moved, expected, 0) > 0.5
     dist.barrier()
     for last in 0, 1:
-        resumed = run(OVERLAPPED, f"from {last}", folder / "first" / f"epoch={last}.ckpt")
+        resumed = run(OVERLAPPED, f"from {last}", tmp_path / "first" / f"epoch={last}.ckpt")
         assert torch.equal(resumed, weights), last
-    return weights.tolist()
-
-
-@on_host
-def test_backbone_finetuning_trains_and_resumes(launch):
-    first, second = launch(backbone_finetuning)
-    assert first == second
+    assert equal_on_all_ranks(weights)

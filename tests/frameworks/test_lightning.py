@@ -11,6 +11,7 @@ import workload as w
 from forking import on_ranks
 from lightning import LightningModule
 from lightning.pytorch.callbacks import ModelCheckpoint
+from reference import equal_on_all_ranks
 from scripts import lightning_trainer
 
 
@@ -101,16 +102,12 @@ def test_stateful_loader_resumes_within_an_epoch(tmp_path):
     assert trainer.optimizers[0].report()["step"] == 15
 
 
-def own_optimizer(folder):
+@on_ranks(2)
+def test_own_optimizer(tmp_path):
     module = Regression(lambda parameters: scape.SparseAdamS(parameters, ramp_steps=2))
-    trainer, weights = fit(folder, {}, module, precision="bf16-mixed")
+    trainer, weights = fit(tmp_path, {}, module, precision="bf16-mixed")
     assert trainer.optimizers[0].gradient_norm() > 0
-    return weights.tolist()
-
-
-def test_own_optimizer(launch):
-    first, second = launch(own_optimizer)
-    assert first == second
+    assert equal_on_all_ranks(weights)
 
 
 @pytest.mark.gloo_only("tests/pytorch has damping on GPUs")

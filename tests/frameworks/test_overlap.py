@@ -13,13 +13,13 @@ import transformers
 import workload as w
 from accelerate.utils import GradientAccumulationPlugin
 from forking import on_ranks
-from reference import are_freed
+from reference import are_freed, equal_on_all_ranks
 from scape._step.gradient_queue import GradientQueue
 from scape.integrations.accelerate import Accelerator
 from scape.integrations.trainer import Trainer
 from scripts import SCRIPTS, training_arguments
 from small_runs import Module, Regression, fit, own_row, rows
-from test_against_ddp import distance, relative_distance, same_on_all_ranks
+from test_against_ddp import distance, relative_distance
 from test_lightning import TwoOptimizers
 from test_lightning import fit as fit_batches
 
@@ -60,7 +60,7 @@ def compare(folder, framework):
     assert dense.norms == pytest.approx(ddp.norms, rel=1e-5)
 
     sparse = script(w.Run(folder / "sparse", options))
-    assert same_on_all_ranks(sparse.weights()) and sparse.densities[-1] < 0.15
+    assert equal_on_all_ranks(sparse.weights()) and sparse.densities[-1] < 0.15
     resumed = w.Run(folder / "resumed", options, resume=sparse.folder)
     norms = true_norms(resumed)
     with patch.object(
@@ -96,7 +96,7 @@ def test_resume_with_reentrant_checkpointing(tmp_path, framework, variant):
         return SCRIPTS[framework](run)
 
     first = run("first")
-    assert same_on_all_ranks(first.weights()) and all(map(math.isfinite, first.norms))
+    assert equal_on_all_ranks(first.weights()) and all(map(math.isfinite, first.norms))
     assert distance(run("resumed", resume=first.folder), first) == 0
 
 
@@ -112,7 +112,7 @@ def test_float16_overflow_skips_the_step_on_all_ranks(tmp_path, framework):
     for run in (dense, sparse):
         assert run.scaler.get_scale() == ddp.scaler.get_scale() == 512
         assert run.lrs == ddp.lrs
-        assert same_on_all_ranks(run.weights())
+        assert equal_on_all_ranks(run.weights())
         assert not math.isfinite(run.norms[3])
     assert sparse.norms[0] == pytest.approx(ddp.norms[0], rel=0.12)
     assert dense.norms[4:] == pytest.approx(ddp.norms[4:], rel=1e-2)

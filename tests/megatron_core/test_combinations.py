@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 import scape
 from combination_table import expect_a_case_per_row
+from forking import on_ranks
 from megatron.core.optimizer import OptimizerConfig
 from scape.integrations.megatron import get_megatron_optimizer
 from small_gpt import OVERLAP, SPARSE, Run, start
@@ -32,7 +33,10 @@ OF_THE_MODEL = {
 }
 
 
-def refuse_all():
+@pytest.mark.gloo_only("the refusals do not depend on the device")
+@on_ranks(1)
+def test_every_row_is_refused():
+    expect_a_case_per_row("Megatron", [*OF_OPTIONS, *OF_THE_MODEL])
     start()
     for options, message in OF_OPTIONS.values():
         with pytest.raises(ValueError, match=message):
@@ -42,9 +46,3 @@ def refuse_all():
         changed = mock.patch.object(run.config, name, value)
         with changed, pytest.raises(ValueError, match=f"{name} .*with overlap_grad_reduce"):
             get_megatron_optimizer(OptimizerConfig(lr=1e-3), run.chunks, scape=SPARSE)
-
-
-@pytest.mark.gloo_only("the refusals do not depend on the device")
-def test_every_row_is_refused(ranks):
-    expect_a_case_per_row("Megatron", [*OF_OPTIONS, *OF_THE_MODEL])
-    ranks(1, refuse_all)

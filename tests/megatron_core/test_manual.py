@@ -12,6 +12,7 @@ import machine
 import on_cpu
 import pytest
 import torch.distributed as dist
+from forking import on_ranks
 from manual_blocks import ROOT, manual_blocks
 from recipes import recommending
 from small_gpt import Run, start
@@ -26,18 +27,15 @@ def short_warm_up():
         yield
 
 
-def own_script():
+@pytest.mark.gloo_only("the lines do not depend on the device")
+@on_ranks(2)
+def test_the_lines_for_an_own_script():
     start()
     run = Run()
     run.optimizer = OWN_SCRIPT(config=run.optimizer.config, model_chunks=run.chunks).optimizer
     run.train(4).optimizer.deliver()
     assert run.copies_are_equal()
-    return run.optimizer.optimizer.report()["density"]
-
-
-@pytest.mark.gloo_only("the lines do not depend on the device")
-def test_the_lines_for_an_own_script(ranks):
-    assert ranks(2, own_script) == [pytest.approx(0.1, abs=0.03)] * 2
+    assert run.optimizer.optimizer.report()["density"] == pytest.approx(0.1, abs=0.03)
 
 
 def pretrain(sparse, *flags):

@@ -161,14 +161,13 @@ def steps_in_parts():
         assert run.distance(twin.train(1)) == 0 and run.optimizer.get_grad_norm() == twin.norm
 
 
-def in_turn(*checks):
+@on_ranks(2)
+def test_calls_between_the_backward_pass_and_the_step():
     start()
-    for check in checks:
-        check()
-
-
-def test_calls_between_the_backward_pass_and_the_step(ranks):
-    ranks(2, in_turn, sent_gradients_stay, edits_by_hand, edits_without_the_overlap, steps_in_parts)
+    sent_gradients_stay()
+    edits_by_hand()
+    edits_without_the_overlap()
+    steps_in_parts()
 
 
 @on_ranks(2)

@@ -356,7 +356,7 @@ def test_what_scripts_do_to_gradients():
 
 
 @pytest.mark.gloo_only("the hooks are the same on GPUs, and compiling takes long")
-@on_ranks(2)
+@on_ranks(1)
 def test_compiled_autograd():
     """It runs none of autograd's final callbacks."""
 

@@ -38,7 +38,7 @@ def under_trainer(folder):
         trainer = Trainer(Regression(), args, None, rows(), callbacks=callbacks, scape=options)
         trainer.train()
         assert not pruned(trainer.model).any() and callbacks[1].left == 0
-        assert not _frameworks.in_flight(trainer.optimizer.optimizer)
+        assert not _frameworks.replica_of(trainer.optimizer.optimizer).in_flight
 
 
 class MasksAndStops(lightning.Callback):
@@ -54,7 +54,10 @@ def under_lightning(folder):
     for steps in STEPS, STEPS - 1:
         module, callback = Module(), MasksAndStops(steps)
         trainer = fit(folder, DELAY, module, callbacks=callback, enable_checkpointing=False)
-        assert not pruned(module.model).any() and not _frameworks.in_flight(trainer.optimizers[0])
+        assert (
+            not pruned(module.model).any()
+            and not _frameworks.replica_of(trainer.optimizers[0]).in_flight
+        )
 
 
 @pytest.mark.parametrize("case", [under_trainer, under_lightning])

@@ -67,7 +67,10 @@ def under_trainer(folder):
     trainer.remove_callback(transformers.PrinterCallback)
     assert trainer.train().global_step == 4
     (best := Regression()).load_state_dict(load_file(folder / "checkpoint-2/model.safetensors"))
-    assert same(trainer.model, best) and not _frameworks.in_flight(trainer.optimizer.optimizer)
+    assert (
+        same(trainer.model, best)
+        and not _frameworks.replica_of(trainer.optimizer.optimizer).in_flight
+    )
 
 
 @pytest.mark.parametrize("case", [under_lightning, under_trainer])

@@ -59,7 +59,7 @@ def test_the_guard_of_the_weights_allocates_nothing():
     weight = member.model[0].weight
     weight.data = weight.data.T.contiguous().T
     request = weight.new_zeros(1, dtype=torch.uint8)
-    nonfinite, health = request.double(), _frameworks.health(member.optimizer)
+    nonfinite, health = request.double(), _frameworks.training_of(member.optimizer).health
 
     def guard():
         health.request_change(member.optimizer._replica, request)

@@ -117,7 +117,7 @@ def test_a_watched_step_sends_no_damaged_weight(mode):
     member, is_victim = started(MODES[mode], watched=True), dist.get_rank() == 0
     weights = flat(member.model)
     for turn, tensor in enumerate(["spare", "master weights", "spare", "spare"]):
-        assert not _frameworks.health(member.optimizer).dropped
+        assert not _frameworks.training_of(member.optimizer).health.dropped
         if turn == 1:
             assert until_change(member, 1) is None
             weights, _ = flat(member.model), member.moments()
@@ -132,7 +132,7 @@ def test_a_watched_step_sends_no_damaged_weight(mode):
         with scape_warnings():
             member.regroup([0, 1])
         assert torch.equal(flat(member.model), weights)
-    assert ("3 times" in _frameworks.health(member.optimizer).dropped) == is_victim
+    assert ("3 times" in _frameworks.training_of(member.optimizer).health.dropped) == is_victim
 
 
 @pytest.mark.gloo_only("decided on the host")
@@ -170,7 +170,10 @@ def test_the_broadcast_of_buffers_leaves_a_nan_out():
 @on_ranks(2)
 def test_only_the_rank_whose_gradient_stays_nonfinite_is_blamed(mode):
     member, is_victim = started(MODES[mode], watched=True), dist.get_rank() == 0
-    health, factor = _frameworks.health(member.optimizer), math.nan if is_victim else 1.0
+    health, factor = (
+        _frameworks.training_of(member.optimizer).health,
+        math.nan if is_victim else 1.0,
+    )
     assert until_change(member, 4, factor) is None and until_change(member, 2) is None
     assert until_change(member, 10, factor)
     assert bool(health.dropped) == is_victim and not health.hopeless

@@ -287,9 +287,7 @@ def test_all_hear_of_one_wish_for_a_change_after_the_same_step(options, step):
     options = {**SPARSE, "split": {within: "*"}, **options}
     member, answers = Member(options, width=2, shard=lambda model: None), []
     member.regroup([0, 1])
-    _frameworks.watch_membership(
-        member.optimizer, lambda: dist.get_rank() == 3 and member.step == 2
-    )
+    member.optimizer._replica.wants_change = lambda: dist.get_rank() == 3 and member.step == 2
     for _ in range(5):
         member.train(1)
         answers.append(_frameworks.change_agreed(member.optimizer))

@@ -7,7 +7,7 @@ what several integrations do alike. Imports of the form `x as x` are re-exported
 """
 
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any
 
@@ -78,7 +78,6 @@ from ._state.replica_keys import ranks_to_load as ranks_to_load
 from ._state.replica_keys import replicas_in as replicas_in
 from ._step import repeat as repeat
 from ._step.backward import displace_others
-from ._step.health import Health
 from ._step.replica import Replica
 from ._step.sketch import Sketch
 from ._watch import local_clipping as local_clipping
@@ -170,11 +169,6 @@ def calls(optimizer: SparseOptimizer) -> int:
     return optimizer._replica.calls - optimizer._replica.repeats
 
 
-def in_flight(optimizer: SparseOptimizer) -> bool:
-    """Whether deliver() has a step to apply."""
-    return optimizer._replica.in_flight
-
-
 def skips_in_flight(optimizer: SparseOptimizer) -> bool:
     """Waits for the delayed step in flight, if any, and returns whether it is skipped."""
     replica = optimizer._replica
@@ -186,7 +180,7 @@ def deliver_at_end(optimizer: SparseOptimizer, keeps_weights: bool = False) -> N
     """Collective. Applies the pending delayed update at the end of training, or drops it if the run
     `keeps_weights` that it has evaluated or saved. If training stopped between micro-batches, that
     is impossible, and this function warns instead."""
-    if in_flight(optimizer) and optimizer._replica.in_step:
+    if optimizer._replica.in_flight and optimizer._replica.in_step:
         warn(optimizer, "training ended within a step, so the weights lack the delayed step before")
     else:
         delivery.deliver(optimizer._training, keeps_weights)
@@ -297,27 +291,17 @@ def regroup(
     return result
 
 
-def watch_membership(optimizer: SparseOptimizer, wants_change: Callable[[], bool]) -> None:
-    """Registers a callback that says whether this rank wants a regroup. After the first regroup,
-    every step calls it and shares the answer with all ranks; see change_agreed()."""
-    optimizer._replica.wants_change = wants_change
-
-
 def watch_health(optimizer: SparseOptimizer, width: int) -> None:
     """Lets steps request a regroup that repairs or removes a faulty replica. Each replica has
     `width` ranks of the process group. Call change_agreed() after every step."""
     followers = [each.health for each in optimizer._training.followers]
-    health(optimizer).watch(width, followers)
+    optimizer._training.health.watch(width, followers)
 
 
 def expect_sound(optimizer: SparseOptimizer) -> None:
     """Raises PeerError if a regroup has to repair this rank's weights before they are saved."""
     for each in stepped_by(optimizer):
-        health(each).expect_sound(each._replica)
-
-
-def health(optimizer: SparseOptimizer) -> Health:
-    return optimizer._training.health
+        each._training.health.expect_sound(each._replica)
 
 
 def change_agreed(optimizer: SparseOptimizer) -> bool:

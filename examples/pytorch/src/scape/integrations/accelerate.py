@@ -375,7 +375,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def end_training(self) -> None:
         """Applies any pending delayed weight update, then ends the run as Accelerate does."""
         for prepared in self._prepared_optimizers():
-            if _frameworks.in_flight(prepared.optimizer):
+            if _frameworks.replica_of(prepared.optimizer).in_flight:
                 _frameworks.warn(
                     prepared.optimizer,
                     "a model that was saved before end_training() lacks the last delayed step; "

@@ -251,7 +251,7 @@ class ScapeStrategy(CheckpointingStrategy):
         self._is_shown = False
         self._clippings[optimizer].finish()
         # Apply the last delayed weight update before Lightning validates and saves.
-        if _frameworks.in_flight(optimizer) and self._is_last_step():
+        if _frameworks.replica_of(optimizer).in_flight and self._is_last_step():
             optimizer.deliver()
         self._log(optimizer)
         return result

@@ -232,7 +232,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
         if found and sent:
             self.step_with_ready_grads()
             self._handover.ended_early = True
-            self._has_reported_skip = _frameworks.in_flight(self.optimizer)
+            self._has_reported_skip = replica_of(self.optimizer).in_flight
         return found
 
     def step_with_ready_grads(self) -> bool:
@@ -251,7 +251,7 @@ class ScapeOptimizer(MegatronOptimizer):  # type: ignore[misc]
             for setting, remedy in device_waits(self._model_config, run):
                 warn_of_device_wait(self.optimizer, setting, remedy)
         self._just_loaded = False
-        if _frameworks.in_flight(self.optimizer) and _ends_pretrain():
+        if replica_of(self.optimizer).in_flight and _ends_pretrain():
             self.deliver()
         reported, self._has_reported_skip = self._has_reported_skip, False
         return reported or not _frameworks.skipped(self.optimizer).item()

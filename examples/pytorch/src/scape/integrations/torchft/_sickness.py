@@ -12,7 +12,7 @@ from .replica import of_all_ranks
 def why_dropped(optimizer: SparseOptimizer) -> str:
     """Returns the reason why this replica must leave the run, or "" if it may stay. Raises
     RuntimeError if the whole run must stop. Collective within the replica."""
-    health = _frameworks.health(optimizer)
+    health = _frameworks.training_of(optimizer).health
     verdicts = of_all_ranks((health.hopeless, health.dropped))
     if hopeless := max(verdict[0] for verdict in verdicts):
         raise RuntimeError(f"scape: the run stops, since {hopeless}")

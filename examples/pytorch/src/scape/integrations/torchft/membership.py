@@ -172,7 +172,7 @@ class Membership:
         if (text := of_all_ranks(error and str(error))[0]) is not None:
             raise error or ConnectionError(text)
         self._relay.start()
-        _frameworks.watch_membership(optimizer, self._wants_change)
+        training.replica.wants_change = self._wants_change
         _frameworks.watch_health(optimizer, len(self._ranks))
         if self._device.type == "cuda":
             _frameworks.guard_script_collectives()

@@ -5,8 +5,6 @@ torchrun's own store would listen on all interfaces, and admit anyone. Here each
 sees a store on loopback. On the first node that is the real one, and on the others a relay to it.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The TCP settings of each host, and of the backend's sockets once scape has tuned them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 

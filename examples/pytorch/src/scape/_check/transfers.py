@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Times messages on the same transport that training uses."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

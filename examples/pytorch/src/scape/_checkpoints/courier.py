@@ -5,8 +5,6 @@ One thread per rank runs rounds until every save is served. A round copies the n
 checkpoint, so on a slow link the copies skip some saves, and no save waits for them.
 """
 
-from __future__ import annotations
-
 import io
 import threading
 from collections.abc import Collection, Iterator

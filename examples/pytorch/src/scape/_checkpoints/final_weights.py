@@ -7,8 +7,6 @@ rank of a node damps its own part of a matrix. It takes no step, so it reads nei
 residuals.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import zlib

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Names, lists, writes and verifies the files of a folder. docs/formats.md has their format."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

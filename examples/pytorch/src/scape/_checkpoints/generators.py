@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Gives one interface to the random generators of torch, NumPy and Python."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

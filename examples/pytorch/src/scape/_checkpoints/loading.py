@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Loads a checkpoint into the state of every rank, or into that of none."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any

@@ -2,8 +2,6 @@
 """Reads what earlier releases wrote: the files of format 1, and those of the guide's script of
 0.8.0, which are a DCP folder for each step, or one file "checkpoint.pt" for each site."""
 
-from __future__ import annotations
-
 import copy
 import io
 import os

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Exports the models of Transformers and PEFT in the layouts that their from_pretrained() reads."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from pathlib import Path

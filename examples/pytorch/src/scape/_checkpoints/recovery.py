@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Agrees on the checkpoint from which a job resumes, and brings each rank the files it needs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from copy import deepcopy
 from itertools import chain

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Puts saved values into the script's objects, in place."""
 
-from __future__ import annotations
-
 import copy
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, MutableMapping

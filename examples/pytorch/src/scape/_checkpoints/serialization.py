@@ -5,8 +5,6 @@ The pickle calls rebuild() for the types that torch does not accept by itself. I
 large tensors and to DTensors, which are stored apart, so that ranks can share them.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import sys

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Describes the ranks' parts of a DTensor, and assembles any other part from them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

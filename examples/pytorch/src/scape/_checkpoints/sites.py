@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds the ranks that share a folder, and copies files between the folders."""
 
-from __future__ import annotations
-
 import io
 import threading
 from collections import defaultdict

@@ -6,8 +6,6 @@ one of the further files instead. Each site writes those from its own ranks' mem
 not cross the link.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cache, partial

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The objects that a script has named in its state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from typing import Any

@@ -7,8 +7,6 @@ grows until the link is full. Since the steps' own time drifts, the copies pause
 each cycle, at the same steps on all ranks.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

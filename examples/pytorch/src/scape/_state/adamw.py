@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Converts between the sharded moments and the state of torch.optim.AdamW."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@
 The saving thread needs a second group, which a script cannot create from a standalone one.
 """
 
-from __future__ import annotations
-
 import warnings
 import weakref
 from concurrent.futures import Future

@@ -6,8 +6,6 @@ a lost shard, a new parameter has no source there, so its state is zero. Its ste
 so bias correction treats it as torch.optim does.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

@@ -9,8 +9,6 @@ With another number of replicas a rank needs ranges of several ranks' entries, a
 headers tell which. So the reader leaves these entries in their files, for load_state_dict to read.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext

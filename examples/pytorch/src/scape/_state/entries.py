@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """A parameter's entry in `opt.state`. The moments are sharded, so it holds nothing."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Container, Mapping
 from typing import Any, NoReturn

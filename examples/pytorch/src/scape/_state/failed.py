@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Loads the states that the surviving ranks saved independently after a failed step."""
 
-from __future__ import annotations
-
 import warnings
 
 from .._comm.collectives import objects_of

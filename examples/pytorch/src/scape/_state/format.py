@@ -20,8 +20,6 @@ All values are tensors, because it misplaces other types under an integer key. I
 being loaded, any byte tensor may be replaced by a Stored, which reads lazily from a file.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import zlib

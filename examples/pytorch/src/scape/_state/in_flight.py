@@ -4,8 +4,6 @@
 The step's weight update itself is stored in the engines' records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import compress

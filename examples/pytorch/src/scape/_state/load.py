@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Validates a state in the format of format.py, converts it if need be, and restores it."""
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import replace
 from functools import partial

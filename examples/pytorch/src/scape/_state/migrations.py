@@ -8,8 +8,6 @@ repeated and rank-local parameter. Releases up to 0.8.0 kept those slots, as pla
 that had loaded such a state. Here they become a set's "unused" tensors, which resharding drops.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import accumulate

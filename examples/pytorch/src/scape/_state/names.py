@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Matches a state's tensors with the parameters, by the names that Parameter.saved_name gave."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

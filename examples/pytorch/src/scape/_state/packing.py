@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Stores containers of tensors as one entry of a state: a CRC-32, and then torch.save's bytes."""
 
-from __future__ import annotations
-
 import io
 import zlib
 from typing import Any

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Hands an entry of a state to the C++ reader of records, cpp/record.hpp."""
 
-from __future__ import annotations
-
 import zlib
 from functools import partial
 from typing import Any, TypeVar

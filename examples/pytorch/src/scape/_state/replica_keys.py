@@ -7,8 +7,6 @@ in the key, because a checkpoint's load planner sees only keys. On a standalone 
 replaces the global rank.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable

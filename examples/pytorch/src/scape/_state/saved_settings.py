@@ -5,8 +5,6 @@ A recipe means the current recommendation, which another release may change. The
 transport are not kept, since they depend on the script and on the machines.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any

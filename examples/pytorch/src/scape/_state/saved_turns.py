@@ -5,8 +5,6 @@ The flag and the checksums go into each set's notes. The deferred updates are an
 which holds a list with one {index: (tensor, frozen steps)} per set; see packing.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

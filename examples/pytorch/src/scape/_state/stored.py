@@ -5,8 +5,6 @@ torch.load reads a whole tensor, and so does torch.distributed.checkpoint before
 the file is a zip archive without compression, so each tensor's bytes lie in it as they are.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import struct

@@ -3,7 +3,7 @@
 
 //! @file
 //! Warns if delayed steps keep NCCL's kernels on the GPU for much of the time, where they slow the
-//! model's. The Python package's _comm/kernel_watch.py does the same for torch's streams.
+//! model's.
 
 #include <cuda_runtime_api.h>
 

@@ -2,8 +2,6 @@
 """This host's addresses, and which of them gloo or NCCL will advertise; neither has an API for
 it."""
 
-from __future__ import annotations
-
 import fcntl
 import ipaddress
 import os

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Counts this process's file descriptors, and handles sockets that a library owns."""
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

@@ -6,8 +6,6 @@ both. The host then sends its verdict, and its own HMAC if it has admitted the g
 have a fixed length. What follows is neither encrypted nor signed.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 import threading

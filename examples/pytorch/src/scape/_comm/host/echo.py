@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Plain TCP probes, which unlike a collective can tell which peer does not answer."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import time

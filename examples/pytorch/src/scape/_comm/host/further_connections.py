@@ -5,8 +5,6 @@ Each comes from a backend of its own, which has one connection per peer and no w
 backends connect concurrently, and their addresses travel in one message instead of through a store.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -5,8 +5,6 @@ torch's store has no authentication, and takes no socket that is already connect
 and its clients stay on loopback, and threads relay their bytes through a door.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import time

@@ -6,8 +6,6 @@ waits five timeouts for a peer that cannot connect. So the ranks first probe eac
 beginning with those on which the parent group has connected.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import Counter

@@ -5,8 +5,6 @@ gloo listens for as long as a group lives, and leaks a descriptor for each stran
 It aborts the process if its listener is shut down. So a socket filter drops all packets instead.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

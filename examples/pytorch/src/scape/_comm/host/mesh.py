@@ -14,8 +14,6 @@ gloo's point-to-point Work cannot be polled, and must be waited for at most once
 before it has ended, its connection stalls.
 """
 
-from __future__ import annotations
-
 import mmap
 from collections import defaultdict, deque
 from collections.abc import Sequence

@@ -4,8 +4,6 @@
 The C++ core's link_trial decides how many connections a gloo group needs, and how to warm up BBR.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Sequence

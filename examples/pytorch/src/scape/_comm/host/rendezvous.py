@@ -5,8 +5,6 @@ By default, gloo needs about three round trips per peer to read its address from
 more to connect.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ another rank of the group; this also matches the script's other communicators be
 store's sockets lead to the store's port.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

@@ -6,8 +6,6 @@ the message when that copy has ended. Whoever needs the result waits for it on t
 then enqueues the copy to the GPU.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The state of TCP sockets, and advice on a host's settings. The C++ core tunes the sockets."""
 
-from __future__ import annotations
-
 import socket
 from typing import NamedTuple
 

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from forking import on_ranks
 from functorch.compile import make_boxed_func, nop
-from reference import CLOSE, batch, gap, loss, no_warning, one_warning, ours, step_on, theirs, train
+from reference import CLOSE, batch, gap, loss, no_warning, ours, step_on, theirs, train
 from torch import nn
 from torch._dynamo.backends.common import aot_autograd
 from torch._dynamo.backends.distributed import DDPOptimizer
@@ -24,7 +24,6 @@ from torch.utils.checkpoint import checkpoint
 
 LAYERS = 4
 OVERLAP = {"overlap_backward": True, "buckets": LAYERS}
-LOST = "torch.compile has made one graph"
 
 
 class Net(nn.Module):
@@ -212,8 +211,7 @@ def has_run_compiled():
     wrapper = torch.compile(model, backend=backend)
     stale = loss(wrapper, 0)
     optimizer = ours(model, **OVERLAP)
-    with one_warning(LOST, "torch.compiler.reset()"):
-        expect(1, backend, wrapper, optimizer)
+    expect(1, backend, wrapper, optimizer)
     torch.compiler.reset()
     with no_warning():  # the old graph is still alive
         assert backend.turns(wrapper, ours(model, **OVERLAP)) == LAYERS
@@ -224,7 +222,7 @@ def switched_off_and_compiled_late():
     backend, model = Backend(), Net()
     optimizer = ours(model, **OVERLAP)
     train(model, optimizer, 5)
-    with torch._dynamo.config.patch(optimize_ddp=False), one_warning(LOST, "optimize_ddp is False"):
+    with torch._dynamo.config.patch(optimize_ddp=False):
         assert backend.turns(model, optimizer, compiled_loss(model, backend)) == 1
 
 
@@ -238,12 +236,11 @@ def cut_fails():
         return backend(graph, inputs)
 
     backend, model = Backend(), Net()
-    with one_warning(LOST, "NotImplementedError: no third piece"):
-        expect(1, backend, torch.compile(model, backend=fragile), ours(model, **OVERLAP))
+    expect(1, backend, torch.compile(model, backend=fragile), ours(model, **OVERLAP))
 
 
 @on_ranks(1)
-def test_a_lost_overlap_gets_one_warning():
+def test_a_graph_that_cannot_be_cut_stays_whole():
     has_run_compiled()
     switched_off_and_compiled_late()
     cut_fails()
@@ -251,12 +248,11 @@ def test_a_lost_overlap_gets_one_warning():
 
 @pytest.mark.gloo_only("no tensor is involved")
 @on_ranks(1)
-def test_a_torch_without_the_private_names_gets_the_warning():
+def test_a_torch_without_the_private_names_keeps_graphs_whole():
     backend, model = Backend(), Net()
     with patch.dict(sys.modules, {DDPOptimizer.__module__: None}):
         optimizer = ours(model, **OVERLAP)
-    with one_warning(LOST, f"cannot cut the graphs of torch {torch.__version__}"):
-        expect(1, backend, torch.compile(model, backend=backend), optimizer)
+    expect(1, backend, torch.compile(model, backend=backend), optimizer)
 
 
 def graphs_of(model):

@@ -522,7 +522,6 @@ class Training:
             return None  # The gradients wait for step(), which makes engines for all of them.
         if not any(p.tensor is tensor and p.listed for p in self.parameters):
             return None
-        self._graphs.check()
         if not self.may_begin_step():
             free_gradient(tensor)
             return None

@@ -1,9 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Cuts torch.compile's graphs with Dynamo's DDPOptimizer, and finds their autograd nodes."""
+"""Cuts torch.compile's graphs with Dynamo's DDPOptimizer."""
 
 import copy
 import functools
-import gc
 from collections.abc import Callable
 from typing import Any
 
@@ -13,21 +12,6 @@ from torch.nn.parallel import DistributedDataParallel
 from .patches import Patch, wrap
 
 Backend = Callable[..., Any]
-
-
-def compiled_nodes() -> list[Any]:
-    """Returns the live autograd nodes of compiled graphs. A hook cannot reach the graph of its
-    backward pass, so the garbage collector is asked for the instances of the nodes' classes."""
-    classes = torch.autograd.function.BackwardCFunction.__subclasses__()
-    compiled = {c for c in classes if c.__name__ == "CompiledFunctionBackward"}
-    return [x for x in gc.get_referrers(*compiled) if type(x) in compiled] if compiled else []
-
-
-def parameters_of(node: Any) -> list[torch.Tensor]:
-    try:
-        return [edge.variable for edge, _ in node.next_functions if hasattr(edge, "variable")]
-    except RuntimeError:  # the object has outlived its graph
-        return []
 
 
 @functools.cache
@@ -71,20 +55,17 @@ def has_backward(graph: torch.fx.GraphModule) -> bool:
 
 def try_in_pieces(
     backend: Backend, graph: torch.fx.GraphModule, inputs: list[Any], piece_bytes: int
-) -> tuple[Any, str]:
-    """Tries to compile the graph in pieces. Returns the result (None on failure), and the
-    explanation to show if the graph later turns out to be uncut."""
-    if (mode := getattr(torch._dynamo.config, "optimize_ddp", True)) not in (True, "ddp_optimizer"):
-        return None, f"The graph was not cut because torch._dynamo.config.optimize_ddp is {mode!r}"
+) -> Any:
+    """Tries to compile the graph in pieces. Returns None on failure."""
+    if getattr(torch._dynamo.config, "optimize_ddp", True) not in (True, "ddp_optimizer"):
+        return None
     try:
-        compiled = _compile_in_pieces(backend, graph, inputs, piece_bytes)
+        return _compile_in_pieces(backend, graph, inputs, piece_bytes)
     except (torch._dynamo.exc.RestartAnalysis, torch._dynamo.exc.SkipFrame):
         raise  # These exceptions are Dynamo's control flow, not failures.
-    except Exception as error:
+    except Exception:
         # A real error in the model or backend is raised again when the whole graph is compiled.
-        text = str(error).partition("\n")[0]
-        return None, f"Dynamo failed to cut the graph ({type(error).__name__}: {text})"
-    return compiled, "Dynamo found no place to cut the graph"
+        return None
 
 
 def _compile_in_pieces(

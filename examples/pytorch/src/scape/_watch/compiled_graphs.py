@@ -1,19 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Keeps the overlap of `overlap_backward` under torch.compile, or warns that it is lost.
+"""Keeps the overlap of `overlap_backward` under torch.compile.
 
 A compiled graph is one autograd node, so all its gradients arrive at once. For
 DistributedDataParallel, Dynamo cuts the graph into pieces with its DDPOptimizer. This module has it
 do the same with a graph that holds most of an overlapping optimizer's parameters. A graph is known
 by its inputs, so it does not matter how the model was compiled, and the model is not touched.
-
-The cut needs private names of torch. The warning does not rely on it: it looks at the nodes of a
-real backward pass.
 """
 
 from __future__ import annotations
 
 import functools
-import warnings
 import weakref
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -24,8 +20,6 @@ from .._engine.parameter_set import ParameterSet
 from .._model.parallel import is_distributed
 from .._torch import dynamo
 
-# The number of steps in which check() looks for lost overlap, at first and after a compilation.
-_CHECKED_STEPS = 3
 _LEAST_PIECES = 4  # Keeps each piece of a cut graph well below half of the model.
 
 _all: weakref.WeakSet[CompiledGraphs] = weakref.WeakSet()
@@ -40,42 +34,12 @@ class CompiledGraphs:
         case, graphs are no longer cut for older optimizers of the same parameters."""
         self._tensors = {id(p.tensor): p.tensor for s in parameter_sets for p in s.parameters}
         self._buckets = max((s.engine.buckets for s in parameter_sets), default=0)
-        self._checks, self._warned = 0, False
-        self._refusal = ""  # why the last graph was not cut
-        self._older: weakref.WeakSet[Any] = weakref.WeakSet()  # nodes that predate the optimizer
         for earlier in list(_all):
             if not self._tensors.keys().isdisjoint(earlier._tensors):
                 _all.discard(earlier)
         if overlap and self._buckets > 1 and not any(map(is_distributed, self._tensors.values())):
-            self._checks = _CHECKED_STEPS
-            self._older.update(dynamo.compiled_nodes())
             _all.add(self)
             dynamo.intercept_graphs(_compiler)
-
-    def check(self) -> None:
-        """Call it in a gradient hook, once per step. Warns once if one compiled node makes most of
-        the gradients. Returns at once in the steady state."""
-        if not self._checks:
-            return
-        self._checks -= 1
-        nodes = [] if self._warned else dynamo.compiled_nodes()
-        if any(self._pieces(dynamo.parameters_of(n)) for n in nodes if n not in self._older):
-            self._warned = True
-            warnings.warn(
-                "scape: torch.compile has made one graph of most of the model, so overlap_backward "
-                "sends nothing until that graph's backward pass has ended, and all its gradients "
-                f"are in memory at once. {self._cause()}. Compiling the model block by block keeps "
-                "the overlap",
-                stacklevel=2,
-            )
-
-    def _cause(self) -> str:
-        if not dynamo.intercept_graphs(_compiler):
-            return f"scape cannot cut the graphs of torch {torch.__version__}"
-        return self._refusal or (
-            "If the model has run compiled before this optimizer was made, call "
-            "torch.compiler.reset() after making it"
-        )
 
     def _pieces(self, parameters: Iterable[torch.Tensor]) -> float:
         """Returns the number of pieces to cut a graph with these parameters into, or 0 for no cut.
@@ -107,12 +71,10 @@ def _compile(
     backend = functools.partial(backend, **options)
     found = (*inputs, *graph.parameters())  # Dynamo may keep modules in the graph.
     parameters = {id(p): p for p in found if isinstance(p, torch.nn.Parameter)}.values()
-    needs = {each: pieces for each in list(_all) if (pieces := each._pieces(parameters))}
+    needs = [pieces for each in list(_all) if (pieces := each._pieces(parameters))]
     if not needs or not dynamo.has_backward(graph):
         return backend(graph, inputs)
 
-    size = sum(p.nbytes for p in parameters if _is_trained_matrix(p)) / max(needs.values())
-    compiled, refusal = dynamo.try_in_pieces(backend, graph, inputs, int(size))
-    for each in needs:
-        each._checks, each._refusal = _CHECKED_STEPS, refusal
+    size = sum(p.nbytes for p in parameters if _is_trained_matrix(p)) / max(needs)
+    compiled = dynamo.try_in_pieces(backend, graph, inputs, int(size))
     return backend(graph, inputs) if compiled is None else compiled

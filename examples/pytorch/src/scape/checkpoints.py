@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Checkpoints, which saves and resumes a training run with or without a common disk."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import operator
@@ -11,8 +9,8 @@ import secrets
 import sys
 import time
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -227,12 +225,15 @@ class Checkpoints:
             PeerError: if a rank is lost.
         """
         step = _count("step", step, 0)
-        with self._reporting():
+        try:
             courier = self._connected()
             courier.wait_for_writes()
             sites, channel = courier.sites, courier.sites.channel
             snapshot, own, error = self._intent(step, channel)
             every = channel.gather(own)
+        except PeerError:  # A script that catches it knows of the loss, and chooses its own status.
+            _unconfirmed.pop(self._folder.path, None)
+            raise
         expect_none((each.refusal for each in every), error)
         expect_none(_difference(each, every) for each in every)
         if self._run is None or (self._last is not None and step <= self._last[0][1]):
@@ -273,15 +274,6 @@ class Checkpoints:
         every = gathered(sites.channel, lambda: (folder.listing(), folder.records()))
         listings, records = zip(*every)
         return sites.whole_steps(sites.merged(listings), [*chain(*records)])
-
-    @contextmanager
-    def _reporting(self) -> Iterator[None]:
-        """A script that has caught a PeerError knows of the loss, and chooses its own status."""
-        try:
-            yield
-        except PeerError:
-            _unconfirmed.pop(self._folder.path, None)
-            raise
 
     @property
     def _training_id(self) -> int:

@@ -4,8 +4,6 @@
 See docs/pytorch/checkpoints.md in the repository.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -3,7 +3,6 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import combinations
-from typing import Union
 
 import torch
 import torch.distributed as dist
@@ -13,7 +12,7 @@ from .parallel import is_distributed
 from .parameters import Parameter
 from .selection import Entry, Selection, entries_of
 
-ByGroup = Mapping[dist.ProcessGroup, Union[Entry, Iterable[Entry]]]
+ByGroup = Mapping[dist.ProcessGroup, Entry | Iterable[Entry]]
 
 
 def _selections(

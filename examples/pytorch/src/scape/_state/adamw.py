@@ -34,34 +34,22 @@ def _shaped(elements: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
 def export_state(replica: Replica, allow_in_flight: bool = False) -> Entries:
     """Collective. Returns AdamW's state for each parameter. The moments of a plain tensor are CPU
     tensors, and those of a DTensor are DTensors. With `allow_in_flight`, they may include a delayed
-    step that the weights still lack.
+    step that the weights still lack. AdamS gives a second moment of zeros.
     """
     if not allow_in_flight:
         expect_delivered(replica, "AdamW's state")
     for parameter_set in replica.parameter_sets:
         parameter_set.table.expect_shapes()
-    entries = {
-        p.tensor: _gather_entry(parameter_set, i, step, replica.replicas)
-        for parameter_set in replica.parameter_sets
-        for i, (p, step) in enumerate(
-            zip(parameter_set.parameters, parameter_set.engine.steps.tolist())
-        )
-        if p.listed
-    }
+    entries: Entries = {}
+    for each in replica.parameter_sets:
+        shards = dict(zip(MOMENTS, (each.engine.first_moment, each.engine.second_moment)))
+        for i, (p, step) in enumerate(zip(each.parameters, each.engine.steps.tolist())):
+            if p.listed:
+                moments = {k: _gather(each, i, x, replica.replicas) for k, x in shards.items()}
+                entries[p.tensor] = {"step": torch.tensor(float(step), device="cpu"), **moments}
     for p, state in replica.local.state.items():
         entries[p.tensor] = {name: state[name].to("cpu", copy=True) for name in ("step", *MOMENTS)}
     return entries
-
-
-def _gather_entry(
-    parameter_set: ParameterSet, i: int, step: int, replicas: Communicator
-) -> dict[str, Any]:
-    """Collective. AdamW's entry for one parameter; AdamS gives a second moment of zeros."""
-    shards = parameter_set.engine.first_moment, parameter_set.engine.second_moment
-    moments = {
-        name: _gather(parameter_set, i, shard, replicas) for name, shard in zip(MOMENTS, shards)
-    }
-    return {"step": torch.tensor(float(step), device="cpu"), **moments}
 
 
 def _gather(
@@ -88,13 +76,9 @@ def _scatter(
     """Copies this rank's share of parameter `i`'s `values` into `shard`; the inverse of _gather().
     An empty shard, such as AdamS's second moment, is left alone.
     """
-    p, like, pieces = (
-        parameter_set.parameters[i],
-        parameter_set.table.packed[i],
-        parameter_set.pieces(i),
-    )
+    p, like = parameter_set.parameters[i], parameter_set.table.packed[i]
     values = local(placed_like(values, p.tensor))
-    if pieces and shard.numel():
+    if (pieces := parameter_set.pieces(i)) and shard.numel():
         whole = shard.new_empty(like.numel())
         _shaped(whole, like).copy_(values)
         for state, own in pieces:
@@ -160,10 +144,8 @@ class AdamWState:
         own = {p.tensor for p in replica.local.parameters}
         steps = (int(entry["step"]) for p, entry in self._entries.items() if p not in own)
         self.step = max(steps, default=0)
-        for p in [
-            *(p for b in replica.parameter_sets for p in b.parameters),
-            *replica.local.parameters,
-        ]:
+        synced = (p for each in replica.parameter_sets for p in each.parameters)
+        for p in [*synced, *replica.local.parameters]:
             for name in MOMENTS if p.tensor in self._entries else ():
                 moment = self._entries[p.tensor][name]
                 expect_present(moment, f"{name} of parameter '{p.name}'", ValueError)

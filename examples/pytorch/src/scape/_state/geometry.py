@@ -1,10 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """Maps the elements of each tensor to their offsets in the engines' saved records."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Self
 
 from .. import _core
 from .._engine.parameter_set import ParameterSet
@@ -26,7 +25,7 @@ class Layout:
     boundaries: list[int]
     ranks: int
 
-    def covers_alike(self, other: Layout) -> bool:
+    def covers_alike(self, other: Self) -> bool:
         same = self.names == other.names and self.lengths == other.lengths
         return same and all(a == b for a, b, n in zip(self.starts, other.starts, self.lengths) if n)
 

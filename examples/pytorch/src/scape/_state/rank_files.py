@@ -11,13 +11,12 @@ format.py has the format of the parts. After a regroup or on a standalone group,
 the optimizer's group, and the file also stores it as "rank".
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Union
+from contextlib import suppress
+from typing import Any, Self
 
 import fsspec
 import torch
@@ -32,7 +31,7 @@ from .format import KEY, Parts
 from .stored import read_saved
 
 INDEX = "scape_files"
-Location = Union[str, "os.PathLike[str]"]  # a path, or a URL of fsspec's
+Location = str | os.PathLike[str]  # a path, or a URL of fsspec's
 
 
 def is_url(location: Location) -> bool:
@@ -51,7 +50,7 @@ class Folder:
             self.fs, self._root = fsspec.filesystem("file"), self.location
 
     @classmethod
-    def of(cls, file: Location) -> tuple[Folder, str]:
+    def of(cls, file: Location) -> tuple[Self, str]:
         """Returns a file's folder and its name."""
         folder, name = (posixpath if is_url(file) else os.path).split(str(file))
         return cls(folder), name
@@ -80,10 +79,8 @@ class Folder:
 
     def remove(self, names: Iterable[str]) -> None:
         for name in names:
-            try:
+            with suppress(FileNotFoundError):  # Another node's main process may have deleted it.
                 self.fs.rm_file(self.path(name))
-            except FileNotFoundError:  # another node's main process has already deleted it
-                continue
 
     def write(self, name: str, content: object) -> None:
         with self.fs.open(self.path(name), "wb") as file:
@@ -158,10 +155,6 @@ def _job_of(replica: Replica) -> dist.ProcessGroup | None:
             "files together; let each rank save its own state_dict()"
         )
     return replica.replicas.group
-
-
-def gather(own: Any) -> list[Any]:
-    return objects_of(None, own)
 
 
 def is_index(state_dict: object) -> bool:

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from ... import _frameworks
-from ..._frameworks import checkpointer_of, expect_in_memory, rank_files
+from ..._frameworks import checkpointer_of, expect_in_memory, objects_of, rank_files
 from ..._torch import c10d
 from ...optimizer import SparseOptimizer
 
@@ -110,11 +110,11 @@ def _probe(
     except Exception as e:  # any error must be reported to the other ranks
         error = f"scape, rank {dist.get_rank()}: cannot write into {folder.location} ({e})"
     try:
-        ids, stems, writers, errors = zip(*rank_files.gather((own, stem, writes, error)))
+        ids, stems, writers, errors = zip(*objects_of(None, (own, stem, writes, error)))
         if any(errors):
             raise OSError(next(filter(None, errors)))
         seen = [folder.has(f".scape-{writer}") for writer in itertools.compress(ids, writers)]
-        reached = rank_files.gather(seen)
+        reached = objects_of(None, seen)
         if required and (lost := [rank for rank, found in enumerate(reached) if not any(found)]):
             raise ValueError(
                 f"scape: with consolidate_checkpoints=False each rank writes into the checkpoint's "
@@ -143,7 +143,7 @@ def _missing_folders(folder: rank_files.Folder) -> list[str]:
 def whole_state(optimizer: SparseOptimizer, writes: bool) -> dict[str, Any]:
     """Collective. Returns the state of all ranks where `writes` is true, and {} elsewhere."""
     state: dict[str, Any] = {}
-    for rank in itertools.compress(itertools.count(), rank_files.gather(writes)):
+    for rank in itertools.compress(itertools.count(), objects_of(None, writes)):
         optimizer.consolidate_state_dict(to=rank)
         if rank == dist.get_rank():
             state = optimizer.state_dict()

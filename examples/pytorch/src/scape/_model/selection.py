@@ -4,13 +4,13 @@
 import glob
 from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 
 from .._torch.internals import buffer_table, parameter_table, plain_name
 
-Entry = str | torch.Tensor | torch.nn.Module
+Entry: TypeAlias = str | torch.Tensor | torch.nn.Module
 
 
 def entries_of(value: Entry | Iterable[Entry] | None, option: str = "rank_local") -> list[Entry]:

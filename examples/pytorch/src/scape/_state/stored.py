@@ -12,7 +12,7 @@ import zipfile
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import cache
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
@@ -54,7 +54,7 @@ class Stored:
         return in_memory(self)
 
 
-Entry = torch.Tensor | Stored
+Entry: TypeAlias = torch.Tensor | Stored
 
 
 def in_memory(entry: Entry) -> torch.Tensor:

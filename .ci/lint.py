@@ -28,7 +28,7 @@ from lint_units import INCLUDE_FOLDERS, Unit, nearest_includer, outermost, plan_
 ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = (".ci", "bench", "cmake", "docs", "examples", "include", "tests")
 WORK = Path("build/lint")
-PYTHON_TOOLS = ("ruff==0.17.8", "mypy==2.5.0", "nanobind>=2.0")  # for the binding's headers
+PYTHON_TOOLS = ("ruff==0.17.8", "mypy==2.5.0", "nanobind>=3.1")  # for the binding's headers
 CLANG_TIDY = os.environ.get("CLANG_TIDY", "clang-tidy-22")
 ALSO_FOR_NVCC = ("include/", "examples/pytorch/")
 FOR_C99_TRAINERS = ("examples/c_interface/", "tests/c/")

@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """torchtitan is imported once, and every test forks its ranks as tests/pytorch does."""
 
-import gc
 import os
 import sys
 import warnings
@@ -14,7 +13,6 @@ import torch.distributed as dist
 os.environ.update(GLOO_SOCKET_IFNAME="lo", HF_HUB_OFFLINE="1")
 os.environ.update(HF_HUB_DISABLE_TELEMETRY="1", WANDB_MODE="disabled")
 os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"  # no threads before a fork
-os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # else gloo spins on shared cores
 sys.path.append(str(Path(__file__).parents[1] / "pytorch"))
 
 import machine  # noqa: E402  # before torchtitan asks whether there is a GPU
@@ -47,7 +45,5 @@ def as_launched(function, *args):
 @pytest.fixture
 def launch(tmp_path, device_type):
     """Returns what `function(tmp_path, *args)` returns on each of `count` ranks."""
-    gc.freeze()  # or every collection on a rank would visit and copy torchtitan's objects
     run = Ranks(tmp_path, device_type)
-    yield lambda count, function, *args: run(count, as_launched, function, tmp_path, *args)
-    gc.unfreeze()
+    return lambda count, function, *args: run(count, as_launched, function, tmp_path, *args)

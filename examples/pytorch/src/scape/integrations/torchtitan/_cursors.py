@@ -4,8 +4,6 @@
 torchtitan stores the position (cursor) in a streamed data set as a pickle.
 """
 
-from __future__ import annotations
-
 import pickletools
 from collections import deque
 from collections.abc import Mapping

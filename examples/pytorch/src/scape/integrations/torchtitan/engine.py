@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """torchtitan's training engine, with scape's step and its overlap with the backward pass."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from contextlib import nullcontext

@@ -6,8 +6,6 @@ its share of them. So the global batch does not depend on the members, its token
 collective between them, and any replica can give the others its position in the data.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Mapping
 from typing import Any

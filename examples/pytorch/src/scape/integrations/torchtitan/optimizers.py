@@ -6,8 +6,6 @@ ranks' parts of _state/format.py under "scape", and with `save_adamw_state` also
 "state.<parameter>.<step or moment>".
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Hands the reduction between replicas from FSDP to scape."""
 
-from __future__ import annotations
-
 import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reads scape's options from a torchtitan config, and rejects unsupported settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

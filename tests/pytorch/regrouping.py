@@ -37,14 +37,16 @@ def everyone(own: Any) -> list[Any]:
     return every
 
 
-def connect(members: Sequence[int], on_host: bool = False) -> dist.ProcessGroup | None:
+def connect(
+    members: Sequence[int], on_host: bool = False, timeout: timedelta = TIMEOUT
+) -> dist.ProcessGroup | None:
     """All ranks call it. None for those that are no `members`."""
     name = f"{next(_numbers)} {members}"
     if dist.get_rank() not in members:
         return None
     store = dist.PrefixStore(name, dist.distributed_c10d._get_default_store())
     rank, device = [*members].index(dist.get_rank()), HOST if on_host else machine.device()
-    return standalone.connect(store, rank, len(members), device, TIMEOUT, address="127.0.0.1")
+    return standalone.connect(store, rank, len(members), device, timeout, address="127.0.0.1")
 
 
 class Member:
@@ -81,10 +83,12 @@ class Member:
     def skip_turn() -> None:
         next(_numbers)
 
-    def connect(self, replicas: Sequence[int]) -> dist.ProcessGroup | None:
+    def connect(
+        self, replicas: Sequence[int], timeout: timedelta = TIMEOUT
+    ) -> dist.ProcessGroup | None:
         places = [dist.get_rank() % self._width] if self._is_split else range(self._width)
         members = [replica * self._width + i for replica in replicas for i in places]
-        return connect(members, on_host=self._options.get("transport") == "host")
+        return connect(members, on_host=self._options.get("transport") == "host", timeout=timeout)
 
     def regroup(self, replicas: Sequence[int], leave: bool = False) -> Any:
         """All ranks call it. None on those of other replicas."""

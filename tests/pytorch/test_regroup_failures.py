@@ -6,6 +6,7 @@ from __future__ import annotations
 import itertools
 import os
 import signal
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -277,7 +278,8 @@ def dies_in_regroup(options: dict[str, Any], victim: int, stride: int) -> int:
             member.train(2)
             member.optimizer.deliver()
         step, before = everyone(member.step)[1], member.moments() if rank in ALL else None
-        group, leaves = member.connect([*ALL, 3]), rank == 2
+        # Only the timeout tells of a rank that dies before it has connected to a subgroup.
+        group, leaves = member.connect([*ALL, 3], timedelta(seconds=10)), rank == 2
         close = partial(standalone.close, group)
         with dying_at(point if rank == victim else None, close) as passed:
             has_failed = fails(partial(member.optimizer.regroup, group, leave=leaves))

@@ -40,9 +40,10 @@ from ._checkpoints.throttle import Throttle
 from ._comm import standalone
 from ._comm.error_text import without_prefix
 from ._comm.lifeline import PeerError, link_of
-from ._comm.notices import log
+from ._comm.notices import announce, log
 from ._comm.side_channel import SideChannel
 from ._comm.transport import HOST
+from ._step.stop import STOPPED_STATUS, stop_requested
 from ._watch.audit import listed
 from .optimizer import SparseOptimizer
 
@@ -125,6 +126,7 @@ class Checkpoints:
         for step in range(checkpoints.load(), steps):
             ...
             checkpoints.save(step + 1)  # now and then
+            checkpoints.exit_if_stopped(step + 1)  # after a SIGTERM to any rank
         checkpoints.wait()
 
     Args:
@@ -266,6 +268,44 @@ class Checkpoints:
         courier.wait()
         failures, self._failures[:] = "; ".join(self._failures), []
         expect_none(courier.sites.channel.gather(failures))
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether any rank has had a SIGTERM. It turns true on all ranks after the same step of the
+        optimizer, at most three steps after the signal, and sends nothing.
+
+        From the first read on, SIGTERM no longer ends this process. A handler that the script has
+        installed is still called.
+
+        Raises:
+            ValueError: if `state` has no optimizer of scape's whose step spans all ranks.
+        """
+        if self._leader is None:
+            raise ValueError("scape: the ranks agree on a stop in the steps; add the optimizer")
+        parts = self._leader._replica.parts
+        if self._given_group is None and parts.stage is None and parts.has_other_stages():
+            raise ValueError(
+                "scape: the ranks agree on a stop in the steps, which do not span all ranks of the "
+                "job; pass pipeline_group to the optimizer, or process_group to Checkpoints"
+            )
+        return stop_requested(self._leader)
+
+    def exit_if_stopped(self, step: int) -> None:
+        """Call it after every step. If `stop_requested`, it saves the state as that of `step`,
+        unless save() has just done so, and waits until all sites have the checkpoint.
+
+        Raises:
+            SystemExit: then, with status 143. Other errors are those of save() and wait().
+        """
+        if not self.stop_requested:
+            return
+        channel = self._connected().sites.channel  # A change of ranks ends the run.
+        if self._run is None or self._last is None or self._last[0][1] != step:
+            self.save(step)
+        self.wait()
+        if channel.rank == 0:
+            announce(f"a rank has had a SIGTERM, so the job stops; step {step} is saved")
+        raise SystemExit(STOPPED_STATUS)
 
     def whole_steps(self) -> dict[int, int | None]:
         """Returns the newest step that each site holds whole, or None, by the site's first rank.

@@ -15,6 +15,7 @@ from .._model.parameters import Parameter, local
 from .._watch.audit import PERIOD
 from .._watch.finite import FiniteCheck, nonfinite_counts, peaks
 from .replica import Replica
+from .stop import StopVotes
 from .symptoms import PATIENCE, SCALE_RANGE, Symptoms, combined, is_sick, why_hopeless
 
 NOTICED_SKIPS = 64  # The C++ optimizer warns after this many consecutive skipped steps.
@@ -48,13 +49,14 @@ class Health:
         is_scaled: whether a GradScaler calls the steps. `scaler` is that one, if it is scape's.
         dropped: why this replica has to leave, if so.
         hopeless: why the run has to stop, if so. All ranks find that in the same step.
+        stop_votes: whether a rank has had a SIGTERM, since the last change of ranks.
     """
 
     def __init__(self) -> None:
         self.is_scaled, self.dropped, self.hopeless = False, "", ""
         self.scaler: torch.amp.GradScaler | None = None
         self.is_watched, self._width, self._followers = False, 0, list[Health]()
-        self._own, self._bad_losses = Symptoms(), 0
+        self._own, self._bad_losses, self.stop_votes = Symptoms(), 0, StopVotes()
         self._peaks: list[torch.Tensor] = []  # The extreme values of this step's gradients.
         self._has_outcome = self._was_delayed = self._needs_repair = False
         self._is_first_step = False
@@ -156,7 +158,7 @@ class Health:
         """Resumes after a regroup, with `row` as all ranks' count of consecutive skipped steps.
         Weights that are still non-finite are so on every rank, and are no longer checked."""
         self._has_outcome = self._was_delayed = self._needs_repair = False
-        self._is_first_step = True
+        self._is_first_step, self.stop_votes = True, StopVotes()
         self._set(replica, self._own._replace(row=row, scale=scale) if row else Symptoms())
         if self.is_watched:
             self._unguarded = {*nonfinite_counts({p: p.tensor for p in _synced(replica)})}

@@ -26,6 +26,7 @@ from .._torch.profiling import named
 from .._watch.agreement import StepAgreement
 from .health import Health
 from .replica import Replica
+from .stop import has_had_sigterm
 from .worker import Job, Worker
 
 # Squared gradient norms, each with the groups of ranks that its tensors are sharded over.
@@ -191,8 +192,9 @@ class _Step:
         ]
         device, request = replica.comm.memory.device, replica.change_request()
         agreement = StepAgreement(
-            self._used, moves, scalars, self._settings, device, request, times
+            self._used, moves, scalars, self._settings, device, request, times, [has_had_sigterm()]
         )
+        self._vote = self._health.stop_votes.begin_step(self.delay is not None, device)
         # If the health is watched, the periodic audits ask for a repair instead.
         if not (self._health.is_watched or replica.audit.has_run_out):
             agreement.set_weights_hash(replica.edits.weights.hash)
@@ -318,28 +320,31 @@ class _Step:
         if self._queue is not None:
             self._queue.end_step()
 
-    def times(self, first: _Step, last: _Step) -> torch.Tensor | None:
-        """Returns this optimizer's terms of the times that the `first` one needs: the replicas'
-        times per micro-batch if the step is divided, and then the link's two if it follows that.
-        The latter come from the `last` one's last engine, whose transfer includes the others'."""
-        terms = []
+    def riders(self, first: _Step, last: _Step) -> torch.Tensor:
+        """Returns this optimizer's terms of the sums that the `first` one needs: the request to
+        stop, the replicas' times per micro-batch if the step is divided, and then the link's two
+        times if it follows that. The latter come from the `last` one's last engine, whose transfer
+        includes the others'."""
+        terms = [self._agreement.stop.double()]
         if first._division.total:
             each = first._agreement.times.view(torch.float16).double()
             terms.append(each if self is first else each.zero_())
         if first.replica.link is not None:
             each = self.engines[-1].link_times()
             terms.append(each if self is last else each.zero_())
-        return torch.cat(terms) if terms else None
+        return torch.cat(terms)
 
-    def post(self, times: torch.Tensor) -> None:
-        """Takes the sum of all times()."""
+    def post(self, riders: torch.Tensor) -> None:
+        """Takes the sum of all riders()."""
+        stop, times = riders.tensor_split([1])
+        self._health.stop_votes.post(self._vote, stop)
         if (link := self.replica.link) is not None:
             times, of_link = times.tensor_split([len(times) - 2])
             link.posts.post(self.link_number, of_link)
         if len(times):
             self.replica.pace.posts.post(self._number, times)
 
-    def nonfinite(self, riders: torch.Tensor | None) -> torch.Tensor:
+    def nonfinite(self, riders: torch.Tensor) -> torch.Tensor:
         """Returns this pipeline stage's skip flag, followed by the sums of `riders` over its ranks.
         The flag is nonzero if an engine skips, or if a gradient of a rank-local parameter or second
         optimizer is not finite."""
@@ -352,8 +357,7 @@ class _Step:
                 self.replica.comm.expect_intact(is_intact)
             else:
                 total.masked_fill_(~is_intact, 1)
-        if riders is not None:
-            total = torch.cat([total, riders])
+        total = torch.cat([total, riders])
         self._sum_within_node(total)
         self.parts.add_within_stage(total)
         return total
@@ -461,17 +465,16 @@ def _choose_density(steps: Sequence[_Step]) -> None:
 
 
 def _share_skip_flag(steps: Sequence[_Step]) -> None:
-    """Also sums the steps' times over the parts of the model, so that they agree."""
+    """Also sums the steps' riders over the parts of the model, so that they agree."""
     first = steps[0]
-    times = {step: step.times(first, steps[-1]) for step in steps}
-    summed = times[first]
+    riders = {step: step.riders(first, steps[-1]) for step in steps}
+    summed = riders[first]
     if first.combines:
-        total = _total(steps, lambda step: step.nonfinite(times[step]))
+        total = _total(steps, lambda step: step.nonfinite(riders[step]))
         for engine in (engine for step in steps for engine in step.engines):
             engine.nonfinite.copy_(total[:1])
-        summed = None if summed is None else total[1:]
-    if summed is not None:
-        first.post(summed)
+        summed = total[1:]
+    first.post(summed)
 
 
 def _share_norm(steps: Sequence[_Step]) -> None:

@@ -26,6 +26,7 @@ class StepAgreement:
         used: per parameter, 1 if it has a gradient; after the all-reduce, on any rank.
         moves: per parameter, 1 unless it is frozen or its learning rate is 0; reduced like `used`.
         change_request: nonzero if a rank asks for a regroup. Empty until the first regroup().
+        stop: nonzero if a rank has had a SIGTERM.
         times: each replica's time per micro-batch as float16 bytes; see Pace.begin_step().
     """
 
@@ -38,6 +39,7 @@ class StepAgreement:
         device: torch.device,
         change_request: Sequence[bool] = (),
         times: bytes | bytearray = b"",
+        stop: Sequence[bool] = (),
     ) -> None:
         fields = (getattr(group, name) for group in groups for name in Settings._fields)
         values = array("f", [*scalars, *fields]).tobytes()
@@ -47,10 +49,10 @@ class StepAgreement:
             + bytes(2 * _HASH_BYTES if used else 0)
             + values
             + values.translate(_COMPLEMENT)
-            + bytes(change_request)
+            + bytes([*change_request, *stop])
         )
         self.message = upload(data, torch.uint8, device)
-        self.times, rest = self.message.tensor_split([len(times)])
+        self.times, rest, self.stop = self.message.tensor_split([len(times), len(data) - len(stop)])
         sizes = [len(used), len(moves), 2 * _HASH_BYTES if used else 0, len(values), len(values)]
         self.used, self.moves, hashes, self._largest, self._complement, self.change_request = (
             rest.split([*sizes, len(change_request)])

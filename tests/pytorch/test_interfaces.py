@@ -13,10 +13,10 @@ import torch.distributed as dist
 from emulated_hosts import address
 from forking import on_ranks
 from reference import equal_on_all_ranks, mlp, ours, train
-from scape import _launch
 from scape._comm.host import sockets
 from scape._comm.side_channel import SideChannel
 from scape._comm.transport import HOST
+from scape._launch import launcher
 
 RECIPE = {"recipe": "recommended", "ramp_steps": 2}
 on_host = pytest.mark.gloo_only("a gloo group on a named interface stands in for NCCL's")
@@ -102,7 +102,7 @@ def start(hosts, tmp_path):
         os.dup2(sys.stdout.fileno(), 1)
         os.environ.pop("SCAPE_SECRET", None)
         os.environ.update(variables)
-        _launch.main([*words.split(), "--no-python", "sh", "-c", RANK])
+        launcher.main([*words.split(), "--no-python", "sh", "-c", RANK])
 
     def run(host, words, **variables):
         path = tmp_path / str(len(started))

@@ -1,10 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""`python -m scape.run` is torchrun with a static rendezvous that admits only the job's nodes.
+"""`python -m scape.run` starts and restarts workers like torchrun, but admits only the job's nodes.
 
 See docs/pytorch/launching.md in the repository.
 """
 
 if __name__ == "__main__":
-    from ._launch import main
+    from ._launch.launcher import main
 
     main()

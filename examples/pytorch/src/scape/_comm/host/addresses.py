@@ -5,6 +5,7 @@ it."""
 import fcntl
 import ipaddress
 import os
+import pwd
 import socket
 import struct
 from contextlib import suppress
@@ -19,6 +20,26 @@ NCCL_PREFERENCE = "ib", "^docker,lo,virbr", "docker", "lo", "virbr"
 
 def variable_of(backend: str) -> str:
     return f"{backend.upper()}_SOCKET_IFNAME"
+
+
+def _nccl_files() -> list[Path]:
+    """Returns NCCL's configuration files, in the order in which it reads them."""
+    own = os.environ.get("NCCL_CONF_FILE")
+    with suppress(KeyError):  # A container's user may have no entry.
+        own = own or f"{pwd.getpwuid(os.getuid()).pw_dir}/.nccl.conf"
+    return [*map(Path, filter(None, [own, "/etc/nccl.conf"]))]
+
+
+def named_interfaces(backend: str) -> str:
+    """Returns the user's value of the backend's variable, which NCCL also takes from its files."""
+    if (variable := variable_of(backend)) in os.environ:
+        return os.environ[variable]
+    for path in _nccl_files() if backend == "nccl" else ():
+        with suppress(OSError):
+            for line in path.read_text(errors="replace").splitlines():
+                if line.startswith(f"{variable}="):
+                    return line.partition("=")[2]
+    return ""
 
 
 def is_loopback(address: str) -> bool:
@@ -106,7 +127,7 @@ def advertised(backend: str, known: dict[str, str]) -> str:
     """Returns the address on which the backend will listen. `known` maps interface names to
     addresses. Raises ValueError if the backend would find no usable interface.
     """
-    chosen = os.environ.get(variable_of(backend), "")
+    chosen = named_interfaces(backend)
     if backend == "nccl":
         patterns = (chosen,) if chosen else NCCL_PREFERENCE
         names = [name for pattern in patterns for name in known if _nccl_selects(pattern, name)]

@@ -27,7 +27,7 @@ MOST_UNPROVEN, GRACE_SECONDS = 32, 1.0
 POLL_SECONDS = 0.01
 
 
-def _read(connection: socket.socket, size: int) -> bytes:
+def read(connection: socket.socket, size: int) -> bytes:
     data = b""
     while len(data) < size:
         if not (more := connection.recv(size - len(data))):
@@ -51,11 +51,11 @@ def enter(connection: socket.socket, secret: Secret) -> None:
     """Proves `secret` to the door at the other end, and checks its proof. Raises PermissionError if
     either end refuses the other or the link, and another OSError if the connection fails."""
     prepare(connection, connection.gettimeout())
-    if _read(connection, len(MAGIC)) != MAGIC:
+    if read(connection, len(MAGIC)) != MAGIC:
         raise PermissionError("another program answers there")
-    theirs, ours = _read(connection, NONCE_BYTES), secrets.token_bytes(NONCE_BYTES)
+    theirs, ours = read(connection, NONCE_BYTES), secrets.token_bytes(NONCE_BYTES)
     connection.sendall(ours + secret.sign("guest", theirs, ours))
-    answer = _read(connection, 1 + PROOF_BYTES)
+    answer = read(connection, 1 + PROOF_BYTES)
     if refusal := _link_refusal(connection):
         raise PermissionError(refusal)
     if answer[:1] == OPEN_LINK:
@@ -161,7 +161,7 @@ class Door(Server):
         try:
             connection.settimeout(PROOF_SECONDS)
             connection.sendall(MAGIC + ours)
-            theirs, proof = _read(connection, NONCE_BYTES), _read(connection, PROOF_BYTES)
+            theirs, proof = read(connection, NONCE_BYTES), read(connection, PROOF_BYTES)
         finally:
             self._unproven.pop(connection, None)
         if not secret.has_signed(proof, "guest", ours, theirs):

@@ -9,7 +9,6 @@ import selectors
 import socket
 import time
 import weakref
-from collections.abc import Callable
 from datetime import timedelta
 
 import torch
@@ -24,7 +23,7 @@ KNOCK_SECONDS, RETRY_SECONDS = 5.0, 0.1
 FILES_PER_CLIENT = 3  # The server's process has the door's connection, and both ends of a relay.
 
 
-def _relay(local: socket.socket, remote: socket.socket) -> None:
+def relay(local: socket.socket, remote: socket.socket) -> None:
     """Copies bytes in both directions until either connection ends."""
     tcp.outlast_outages(remote)
     with selectors.PollSelector() as selector:
@@ -39,16 +38,14 @@ def _relay(local: socket.socket, remote: socket.socket) -> None:
                 target.sendall(data)
 
 
-def local_store(is_shared: bool = False) -> dist.TCPStore:
-    """Starts a store on a free port of loopback alone. If it `is_shared`, torchrun in this process
-    adopts it, instead of starting one on all interfaces."""
+def local_store() -> dist.TCPStore:
+    """Starts a store on a free port of loopback alone."""
     listener = listen_on(LOOPBACK)
     return dist.TCPStore(
         LOOPBACK,
         listener.getsockname()[1],
         is_master=True,
         wait_for_workers=False,
-        multi_tenant=is_shared,
         master_listen_fd=listener.detach(),
         use_libuv=torch.__version__ >= "2.8",  # Before that, libuv cannot adopt an open socket.
     )
@@ -59,27 +56,22 @@ class StoreServer:
 
     Attributes:
         store: the store, for this process's own use.
-        reached_at: this host's addresses that admitted guests have dialled.
     """
 
-    def __init__(self, listener: socket.socket, secret: Secret, is_shared: bool = False) -> None:
-        self.store = local_store(is_shared)
-        self.reached_at: set[str] = set()
-        inner, reached_at = (LOOPBACK, self.store.port), self.reached_at
+    def __init__(self, listener: socket.socket, secret: Secret) -> None:
+        self.store = local_store()
+        inner = LOOPBACK, self.store.port
 
         def serve(remote: socket.socket) -> None:
-            reached_at.add(remote.getsockname()[0].removeprefix("::ffff:"))
             with socket.create_connection(inner) as local:
-                _relay(local, remote)
+                relay(local, remote)
 
         self.door = door.Door(listener, secret, serve)
         weakref.finalize(self, self.door.close).atexit = False
 
 
-def knock_until(
-    target: tuple[str, int], secret: Secret, seconds: float, note: Callable[[OSError], object] = id
-) -> socket.socket:
-    """Like door.knock(), but waits for the door to open, and tells `note` of each failure."""
+def knock_until(target: tuple[str, int], secret: Secret, seconds: float) -> socket.socket:
+    """Like door.knock(), but waits for the door to open."""
     end = time.monotonic() + seconds
     while True:
         try:
@@ -87,7 +79,6 @@ def knock_until(
         except OSError as error:
             if isinstance(error, PermissionError) or time.monotonic() > end:
                 raise
-            note(error)
         time.sleep(RETRY_SECONDS)
 
 
@@ -103,7 +94,7 @@ def forward(admitted: socket.socket, secret: Secret) -> door.Server:
             except IndexError:
                 remote = door.knock(target, secret, KNOCK_SECONDS)
             with remote:
-                _relay(local, remote)
+                relay(local, remote)
         finally:
             server.guests.discard(local)
             if not server.guests:

@@ -21,13 +21,15 @@ pytestmark = pytest.mark.slow  # every torchrun and every worker imports torch
 
 COMMANDS = [b.code for p in ("guide.md", "pytorch/launching.md") for b in manual_blocks(p, "sh")]
 COMPARISON, SCRIPT = (block.code for block in manual_blocks("guide.md", "python"))
-ON_NODES = "\\\n  my_train.py\n"  # Only the command for several nodes ends in this way.
+ON_NODES = "--max-restarts=10 my_train.py"
 STAND_INS = {
     "scontrol": '[ "$*" = "show hostnames $SLURM_JOB_NODELIST" ] && printf "localhost\\nother\\n"',
     "srun": """
         [ "$1 $2" = "--ntasks=$SLURM_JOB_NUM_NODES --kill-on-bad-exit=1" ] || exit 1
         shift 2
-        for node in $(seq "$SLURM_JOB_NUM_NODES"); do "$@" & tasks="$tasks $!"; done
+        for node in $(seq "$SLURM_JOB_NUM_NODES"); do
+          SLURM_NODEID=$((node - 1)) "$@" & tasks="$tasks $!"
+        done
         for task in $tasks; do wait "$task"; done""",
     # Unlike a kill, timeout's signal lets torchrun end its workers.
     "torchrun": f'exec timeout 300 "{sys.executable}" -m torch.distributed.run "$@"',
@@ -165,7 +167,7 @@ def test_the_job_resumes_after_a_failure_and_on_fewer_nodes(start, tmp_path):
     script = tmp_path / "my_train.py"
 
     def submit(nodes):
-        slurm = {"SLURM_JOB_NUM_NODES": nodes, "SLURM_JOB_NODELIST": "list", "SLURM_JOB_ID": 7}
+        slurm = {"SLURM_JOB_NUM_NODES": nodes, "SLURM_JOB_NODELIST": "list"}
         return output_of(start(shell_block("#SBATCH"), script.name, **slurm))
 
     fail_once = "    if (step, rank) == (135, 1) and not os.path.exists('failed'):\n"

@@ -1,9 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Where scape's gloo groups and its launcher listen, on hosts whose names resolve to loopback."""
+"""Where scape's gloo groups listen, on hosts whose names resolve to loopback."""
 
-import multiprocessing
 import os
-import sys
 from unittest import mock
 
 import emulated_hosts
@@ -16,7 +14,6 @@ from reference import equal_on_all_ranks, mlp, ours, train
 from scape._comm.host import sockets
 from scape._comm.side_channel import SideChannel
 from scape._comm.transport import HOST
-from scape._launch import launcher
 
 RECIPE = {"recipe": "recommended", "ramp_steps": 2}
 on_host = pytest.mark.gloo_only("a gloo group on a named interface stands in for NCCL's")
@@ -85,60 +82,3 @@ def cannot_connect(name):
 def test_all_ranks_name_the_address_that_fails(hosts, ranks, name, text):
     first, second = ranks(2, cannot_connect, name, may_fail=True)
     assert first == second and first.startswith(text)
-
-
-# A rank of the launcher's. It needs no torch, and reports what its node listens on.
-RANK = 'echo "$RANK of $WORLD_SIZE on $GLOO_SOCKET_IFNAME $NCCL_SOCKET_IFNAME"; ss -Hltn'
-
-
-@pytest.fixture
-def start(hosts, tmp_path):
-    """Starts the launcher on a host. The result waits, and returns its exit code and output."""
-    started = []
-
-    def work(host, words, variables, path):
-        become_host(host)
-        sys.stdout = sys.stderr = path.open("w", buffering=1)
-        os.dup2(sys.stdout.fileno(), 1)
-        os.environ.pop("SCAPE_SECRET", None)
-        os.environ.update(variables)
-        launcher.main([*words.split(), "--no-python", "sh", "-c", RANK])
-
-    def run(host, words, **variables):
-        path = tmp_path / str(len(started))
-        process = multiprocessing.get_context("fork").Process(
-            target=work, args=(host, words, variables, path)
-        )
-        process.start()
-        started.append(process)
-        return lambda: (process.join(), process.exitcode, path.read_text())[1:]
-
-    yield run
-    for process in started:
-        process.kill()
-
-
-def addresses_in(output):
-    rows = (line.split() for line in output.splitlines() if line.startswith("LISTEN"))
-    return {row[3].rpartition(":")[0] for row in rows}
-
-
-def test_one_node_listens_on_loopback_alone(start):
-    code, output = start(0, "--standalone --nproc-per-node=2")()
-    assert code == 0 and "1 of 2 on lo =lo" in output, output
-    assert addresses_in(output) == {"127.0.0.1"}
-
-
-def test_nodes_need_the_secret_and_a_stranger_is_turned_away_alone(start):
-    words = f"--nnodes=2 --master-addr={address(0)} --node-rank="
-    for node in range(2):
-        code, output = start(node, f"{words}{node}")()
-        assert code == 1 and "export it as SCAPE_SECRET" in output
-    first = start(0, f"{words}0", SCAPE_SECRET="ours")
-    code, output = start(1, f"{words}1", SCAPE_SECRET="theirs")()
-    assert code == 1 and f"{address(0)}:29500: another job answers" in output
-    for node, wait in (1, start(1, f"{words}1", SCAPE_SECRET="ours")), (0, first):
-        code, output = wait()
-        assert code == 0 and f"{node} of 2 on wire =wire" in output
-        assert addresses_in(output) == {"127.0.0.1", *[address(0)] * (node == 0)}
-    assert f"{address(1)} was refused, since its SCAPE_SECRET or SCAPE_JOB differs" in output

@@ -8,7 +8,8 @@
 #include <scape/context/cuda.hpp>
 #include <scape/detail/base/phase.hpp>
 
-// The NVTX 3 header does not compile if an older NVTX header was included before it.
+// NVTX 3 and the older <nvToolsExt.h> do not compile together, in either order. If the older one
+// came first, the ranges are left out. A program must not include it later.
 #if __has_include(<nvtx3/nvToolsExt.h>) && !defined(SCAPE_NO_NVTX) && (!defined(NVTX_VERSION) || NVTX_VERSION >= 3)
 #include <nvtx3/nvToolsExt.h>
 

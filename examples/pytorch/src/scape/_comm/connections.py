@@ -18,6 +18,7 @@ import torch.distributed as dist
 from .._torch import c10d
 from .handlers import handler
 from .host.descriptors import Handle, hang_up, opened
+from .notices import log
 
 # No message has this tag or the next ones, so a receive with them times out; see disconnect().
 CUT_TAG = 0x5CA9E200
@@ -112,19 +113,42 @@ def _await_start(backend: Any, seconds: float) -> bool:
     return has_ended
 
 
+def _succeeds(function: str, *arguments: object) -> bool:
+    """Calls NCCL. It only logs a failure, because the abort that follows must still be tried."""
+    if (result := getattr(_nccl(), function)(*arguments)) in (0, NCCL_IN_PROGRESS):
+        return True
+    reason = _nccl().ncclGetErrorString(result).decode()
+    log.error("scape: %s has failed (%s), so the abort of NCCL may hang", function, reason)
+    return False
+
+
+@handler
+def _group_call() -> Iterator[None]:
+    with ExitStack() as stack:
+        if _succeeds("ncclGroupStart"):
+            stack.callback(_succeeds, "ncclGroupEnd")
+        yield
+
+
 def _revoke(backends: Sequence[Any]) -> None:
     """Makes the blocked starts of torch's newer NCCL backends fail. Their abort() cannot, because
-    it needs a mutex that the start holds. NCCL has this call since 2.28."""
+    it needs a mutex that the start holds. NCCL has this call since 2.28.7.
+
+    NCCL's guide allows no abort while another thread is in a call. The order below follows its
+    sources, of 2.28.7 to 2.32.7."""
     if not (backends and hasattr(_nccl(), "ncclCommRevoke")):
         return
     # Within a group call, NCCL only sets the abort flags. The call's end stops the proxy threads
     # and clears the flags, so the starts must have seen them by then.
-    _nccl().ncclGroupStart()
-    for backend in backends:
-        _nccl().ncclCommRevoke(ctypes.c_void_p(c10d.nccl_communicator(backend)), 0)
-    for backend in backends:
-        _await_start(backend, REVOKE_SECONDS)
-    _nccl().ncclGroupEnd()
+    with _group_call():
+        revoked = [
+            backend
+            for backend in backends
+            if _succeeds("ncclCommRevoke", ctypes.c_void_p(c10d.nccl_communicator(backend)), 0)
+        ]
+        for backend in revoked:
+            if not _await_start(backend, REVOKE_SECONDS):
+                log.error("scape: NCCL is still connecting after a revoke, so its abort may hang")
 
 
 def abort_together(backends: Iterable[Any]) -> None:
@@ -149,10 +173,9 @@ def abort_together(backends: Iterable[Any]) -> None:
             return
         # Backends that were split from one parent share a mutex, so threads would abort them one at
         # a time. An NCCL group call aborts them concurrently.
-        _nccl().ncclGroupStart()
-        held.callback(_nccl().ncclGroupEnd)
-        for backend in living:
-            backend.abort()
+        with _group_call():
+            for backend in living:
+                backend.abort()
 
 
 def run_together(aborts: Sequence[Callable[[], None]]) -> None:

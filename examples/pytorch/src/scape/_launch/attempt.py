@@ -8,12 +8,12 @@ import time
 from contextlib import suppress
 from queue import Empty
 
+from .._step.stop import STOPPED_STATUS
 from .._torch.elastic import Agent
 from .job import Job, say
 from .line import Kind
 from .meeting import Meeting
 
-STOPPED = 128 + signal.SIGTERM  # A worker exits with this status once it has saved after SIGTERM.
 # After a failure, the other workers have this long to exit. The first time holds if they are about
 # to restart, and the second is torchrun's.
 RESTART_SECONDS, EXIT_SECONDS = 2.0, 30.0
@@ -66,11 +66,12 @@ class Attempt:
         """Reports the workers that have ended since the last call. Returns whether any is left."""
         statuses = self._agent.statuses()
         ended = {rank: status for rank, status in statuses.items() if status is not None}
-        for rank, status in sorted(ended.items(), key=lambda entry: entry[1] != STOPPED):
+        for rank, status in sorted(ended.items(), key=lambda entry: entry[1] != STOPPED_STATUS):
             if status and rank not in self._ended:
                 text = f"rank {rank} ({socket.gethostname()}) {_describe(status)}"
-                self._meeting.line.send(Kind.STOP if status == STOPPED else Kind.FAILURE, text)
-                (self._stop if status == STOPPED else self._fail)(text)
+                has_saved = status == STOPPED_STATUS
+                self._meeting.line.send(Kind.STOP if has_saved else Kind.FAILURE, text)
+                (self._stop if has_saved else self._fail)(text)
         self._ended = {*ended}
         return len(ended) < len(statuses) and not self._agent.is_closed
 
@@ -92,9 +93,9 @@ class Attempt:
             self._allow(self._job.save_time if is_stop else EXIT_SECONDS)
 
     def _stop(self, cause: str) -> None:
-        if not self.has_stopped:
+        if not (self.has_stopped or self.has_failed):
             self.has_stopped = True
-            say(f"{cause}; the others have {self._job.save_time:g} s to save")
+            say(f"{cause}; the others may finish saving")
             self._allow(self._job.save_time)
 
     def _fail(self, cause: str) -> None:

@@ -124,15 +124,18 @@ class Hub:
 
     def _take_number(self, new: Arrival) -> str | None:
         """Drops the node that has the newcomer's number, unless its heartbeats show that it is
-        alive. In that case, returns the refusal."""
+        alive. In that case, returns the refusal. A node that is stopping may be about to leave, so
+        its replacement waits."""
         since = time.monotonic()
         while old := self._waiting.get(new.node) or self._present.get(new.node):
             heard_at = old.line.heard_at
+            is_alive = heard_at > since + BEAT_SECONDS  # An earlier beat may have been in flight.
+            is_stopping = Kind.STOP in self._told and new.node not in self._waiting
             if old.arrival.launcher == new.launcher:
                 self._handle(old, Kind.LOSS, "has lost its connection")
             elif time.monotonic() - heard_at > REPLACE_SECONDS:
                 self._handle(old, Kind.LOSS, "was replaced")
-            elif heard_at > since + BEAT_SECONDS:  # An earlier one may have been in flight.
+            elif is_alive and not is_stopping:
                 return (
                     f"two nodes have --node-rank={new.node}: {old.arrival.host} came first, so "
                     f"{new.host} is refused"

@@ -50,7 +50,7 @@ def job_of(args: argparse.Namespace, rdzv_conf: Mapping[str, str]) -> Job:
     wait_time = REPLACEMENT_SECONDS if args.max_restarts else WAIT_SECONDS
     wait_time = float(rdzv_conf.get("join_timeout", wait_time))
     if (save_time := getattr(args, "shutdown_timeout", None)) is None:  # torch 2.7 lacks the flag.
-        save_time = float(os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", SAVE_SECONDS))
+        save_time = int(os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", SAVE_SECONDS))
     return Job(master, nodes, args.node_rank, args.max_restarts, wait_time, save_time)
 
 

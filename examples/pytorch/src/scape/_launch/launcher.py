@@ -15,8 +15,9 @@ from torch.distributed.launcher import LaunchConfig
 
 from .._comm.error_text import without_prefix
 from .._comm.host import trust
+from .._step.stop import STOPPED_STATUS
 from . import workers
-from .attempt import STOPPED, Attempt
+from .attempt import Attempt
 from .hub import Hub
 from .job import Job, job_of, say
 from .line import Arrival
@@ -54,7 +55,7 @@ def _run(job: Job, config: LaunchConfig, command: Sequence[str], hub: Hub | None
             return 0
         if (restarts := meeting.start.restarts + 1) > job.max_restarts:
             say(f"no restart is left (--max-restarts={job.max_restarts})")
-            return 1 if attempt.has_failed else STOPPED
+            return 1 if attempt.has_failed else STOPPED_STATUS
         say(f"restart {restarts} of {job.max_restarts}")
 
 

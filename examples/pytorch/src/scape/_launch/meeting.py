@@ -95,6 +95,7 @@ def _await_start(inbox: Inbox, hub: Hub | None, wait: _Wait) -> Start | None:
             return Start(*content)
         wait.note(hub.missing() if hub else "node 0 has not started the job")
         if kind == Kind.LOSS:
+            time.sleep(RETRY_SECONDS)
             return None
 
 

@@ -33,6 +33,17 @@ enum class span_policy : std::uint8_t {
   frozen   //!< in no mask: never sent, never changed, its gradient never looked at; padding too
 };
 
+//! What the ranks pass to the optimizer for a span, in the place of its gradient.
+enum class span_input : std::uint8_t {
+  gradient,  //!< The owner applies the update rule to the ranks' mean gradient.
+  //! Each rank passes the step of an optimizer of its own, such as Muon, at a learning rate of 1
+  //! and without weight decay. The owner subtracts the learning rate times the ranks' mean, and
+  //! applies the decay. An update is not damped, clipped, divided by gradient_divisor or counted in
+  //! the gradient's norm, but an Inf or a NaN in it skips the step. In the top-k, updates compete
+  //! only with each other.
+  update
+};
+
 //! A tensor, or any other contiguous part of the flat vector, in elements.
 struct parameter_span {
   std::string name = {};
@@ -52,6 +63,7 @@ struct parameter_span {
   std::int64_t rows = 0;
   //! The layer computes x W, so each row belongs to an input and `columns` counts the outputs.
   bool transposed = false;
+  span_input input = span_input::gradient;
 };
 
 namespace detail {
@@ -60,10 +72,14 @@ namespace detail {
 inline constexpr std::int64_t rank_per_direction = 4;
 inline constexpr std::int64_t most_columns = std::int64_t{1} << 30;
 
+[[nodiscard]] inline bool takes_updates(parameter_span const& span) noexcept {
+  return span.policy != span_policy::frozen && span.input == span_input::update;
+}
+
 //! Whether damping's passes cover the span, and so apply its weight decay in the rule's place.
 [[nodiscard]] inline bool has_matrices(parameter_span const& span) noexcept {
-  return span.policy != span_policy::frozen && span.columns >= rank_per_direction &&
-         span.columns <= most_columns;
+  return span.policy != span_policy::frozen && !takes_updates(span) &&
+         span.columns >= rank_per_direction && span.columns <= most_columns;
 }
 
 }  // namespace detail
@@ -125,6 +141,7 @@ class layout {
     int group = 0;
     bool frozen = false;
     bool matrices = false;  //!< their spans have shapes that damping uses
+    bool updates = false;   //!< their spans have span_input::update
   };
 
   //! One sparse span of n elements.
@@ -156,6 +173,7 @@ class layout {
     for (auto const& span : spans_) {
       parameter_groups_ = std::max(parameter_groups_, span.group + 1);
       has_scales_ = has_scales_ || span.lr_scale != 1 || span.decay_scale != 1;
+      has_updates_ = has_updates_ || detail::takes_updates(span);
     }
     std::size_t next_span = 0;
     for (int p = 0; p < shards_; ++p) add_shard(p, options.scope, next_span);
@@ -213,6 +231,8 @@ class layout {
   }
   //! Whether any span has an lr_scale or a decay_scale other than 1.
   [[nodiscard]] bool has_scales() const noexcept { return has_scales_; }
+  //! Whether any span that is not frozen has span_input::update.
+  [[nodiscard]] bool has_updates() const noexcept { return has_updates_; }
 
   //! k of one group of `length` elements: the nearest integer to density * length, at least 1 if
   //! both are positive (so that nothing waits for ever), at most length.
@@ -261,6 +281,7 @@ class layout {
       if (span.columns != 0) mix(static_cast<std::uint64_t>(span.columns));
       if (span.rows != 0) mix(static_cast<std::uint64_t>(span.rows));
       if (span.transposed) mix(~std::uint64_t{0});
+      if (detail::takes_updates(span)) mix(~std::uint64_t{1});
       if (has_scales_) {
         mix(std::bit_cast<std::uint32_t>(span.lr_scale));
         mix(std::bit_cast<std::uint32_t>(span.decay_scale));
@@ -356,6 +377,8 @@ class layout {
                      [&] { return name + " has a density outside [0, 1]"; });
       detail::expect(detail::is_finite(s.lr_scale) && detail::is_finite(s.decay_scale), "layout",
                      [&] { return name + " has a scale that is not finite"; });
+      detail::expect(s.input <= span_input::update, "layout",
+                     [&] { return name + " has an input that is no span_input"; });
       next += s.length;
     }
     detail::expect_equal("layout", "the end of the last span", next, size_, "spans cover [0, n)");
@@ -363,7 +386,7 @@ class layout {
 
   //! `next` is the first span that reaches beyond the shards added so far.
   void add_shard(int p, topk_scope scope, std::size_t& next) {
-    std::optional<std::size_t> shared_sparse, shared_always;
+    std::optional<std::size_t> shared_sparse, shared_updates, shared_always;
     auto const end = begin(p + 1);
     for (; next < spans_.size(); ++next) {
       auto const& s = spans_[next];
@@ -371,8 +394,11 @@ class layout {
                               std::min(s.offset + s.length, end) - begin(p)};
       if (range.size() > 0) {
         bool const frozen = s.policy == span_policy::frozen;
-        add_group_range(first_range_.back(), {range, s.group, frozen, detail::has_matrices(s)});
-        auto& shared = s.policy == span_policy::always ? shared_always : shared_sparse;
+        bool const updates = detail::takes_updates(s);
+        add_group_range(first_range_.back(),
+                        {range, s.group, frozen, detail::has_matrices(s), updates});
+        auto& competing = updates ? shared_updates : shared_sparse;
+        auto& shared = s.policy == span_policy::always ? shared_always : competing;
         if (frozen || (s.policy == span_policy::sparse && s.density == 0.0)) {
           masks_are_blocks_ &= ends_block(s.offset) && ends_block(s.offset + s.length);
           if (!frozen) add_range(shared, s, scope, range);
@@ -390,7 +416,8 @@ class layout {
 
   void add_group_range(std::size_t first, group_range next) {
     if (ranges_.size() > first && ranges_.back().group == next.group &&
-        ranges_.back().frozen == next.frozen && ranges_.back().matrices == next.matrices) {
+        ranges_.back().frozen == next.frozen && ranges_.back().matrices == next.matrices &&
+        ranges_.back().updates == next.updates) {
       ranges_.back().range.end = next.range.end;
     } else {
       ranges_.push_back(next);
@@ -452,6 +479,7 @@ class layout {
   std::vector<std::size_t> first_range_ = {0};
   bool has_frozen_ = false;
   bool has_scales_ = false;
+  bool has_updates_ = false;
   int parameter_groups_ = 1;
 };
 

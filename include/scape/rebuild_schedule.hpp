@@ -62,6 +62,8 @@ class rebuild_schedule {
     detail::expect(options.epsilon > 0 && detail::is_finite(options.epsilon), who,
                    "epsilon is not a positive number");
     detail::expect_no_scales(who, layout);
+    detail::expect(!layout_->has_updates(), who,
+                   "a span has span_input::update, which has no moments to rebuild");
     detail::expect(ranks_ >= 1, who, "ranks is below 1");
     detail::expect(options.steps_taken >= 0, who, "steps_taken is negative");
 

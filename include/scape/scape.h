@@ -91,13 +91,18 @@ typedef struct scape_tensor {  // nvcc 13 cannot compile a vector of a struct wi
   float const* second_moment;  //!< That run's second moment, in the same form.
   //! That run's FP32 copy of bfloat16 weights, or NULL. `weights` must already be loaded.
   float const* master_weights;
+
+  //! In the place of a gradient, you pass the step of this rank's own optimizer, such as Muon, at a
+  //! learning rate of 1 and without weight decay. scape subtracts the rate times the ranks' mean,
+  //! and applies the decay. It does not damp, clip or divide an update, or count it in the norm.
+  bool takes_updates;
 } scape_tensor;
 
 // clang-format off
 //! Initializes a scape_tensor.
 #define SCAPE_TENSOR(name, weights, layers, rows, columns)                                       \
   {sizeof(scape_tensor), (name), (weights), (size_t)(layers), (size_t)(rows), (size_t)(columns), \
-   1.0F, (rows) > 1 && (columns) > 1 ? 1.0F : 0.0F, false, false, NULL, NULL, NULL}
+   1.0F, (rows) > 1 && (columns) > 1 ? 1.0F : 0.0F, false, false, NULL, NULL, NULL, false}
 // clang-format on
 
 //! The settings, which are equal on all ranks. Start from SCAPE_SETTINGS_INITIALIZER.

@@ -201,9 +201,9 @@ NB_MODULE(_core, m) {
 
   nb::class_<tensor>(m, "Tensor")
       .def(nb::init<std::string, std::int64_t, bool, std::optional<double>, std::int64_t,
-                    std::int64_t, bool>(),
+                    std::int64_t, bool, bool>(),
            "name"_a, "length"_a, "sparse"_a, "density"_a.none(), "columns"_a = 0, "rows"_a = 0,
-           "transposed"_a = false);
+           "transposed"_a = false, "takes_updates"_a = false);
 
   nb::enum_<element_type>(m, "ElementType")
       .value("float32", element_type::float32)

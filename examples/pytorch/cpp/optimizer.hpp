@@ -174,6 +174,7 @@ struct tensor {
   std::int64_t columns = 0;                      //!< of the whole tensor, for damping
   std::int64_t rows = 0;                         //!< this and the next: see parameter_span
   bool transposed = false;
+  bool takes_updates = false;
 };
 
 //! The caller's vectors.
@@ -529,7 +530,8 @@ class optimizer_of final : public optimizer {
                        .group = static_cast<int>(spans.size()),
                        .columns = t.columns,
                        .rows = t.rows,
-                       .transposed = t.transposed});
+                       .transposed = t.transposed,
+                       .input = t.takes_updates ? span_input::update : span_input::gradient});
     }
     return {n, ranks, std::move(spans), shards};
   }

@@ -76,11 +76,15 @@ struct pausable {
   static constexpr bool scores_before_send = R::scores_before_send;
   static constexpr bool bounds_staleness = R::bounds_staleness;
 
+  //! detail::averaged_updates calls it too.
+  SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static float sanitized(float u) noexcept {
+    return finite_or(u, 0.0F);
+  }
   SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static void update(rule_scalars const& c,
                                                            group_arguments const& group, float u,
                                                            float tau, float& m, float& v,
                                                            float& w) noexcept {
-    u = finite_or(u, 0.0F);
+    u = sanitized(u);
     m = finite_or(m, 0.0F);
     if constexpr (keeps_second_moment) v = finite_or(v, detail::bit_cast<float>(0x8000'0000U));
     auto const old_m = m, old_w = w;

@@ -51,11 +51,17 @@ struct clip_or_drop {
   double most;
   bool skips;
   int micro_batches;  //!< The most gradients that a tensor of the batch has had in this step.
+  span_input inputs[batch_tensors] = {};
   SCAPE_HOST_DEVICE void operator()(int i) const {
     auto const square = scalars->norms[i].square;
-    bool const dropped = (skips || state->broken) && !state->is_finite_gradient(square);
-    auto const norm = state->gradient_norm(square);
-    verdicts[i] = {state->gradient_coefficient(clip_to(most, norm)), dropped};
+    bool const is_update = inputs[i] == span_input::update;
+    bool const finite =
+        state->is_finite_gradient(square) && (!is_update || is_finite_update(square));
+    bool const dropped = (skips || state->broken) && !finite;
+    auto const norm = is_update ? 0 : state->gradient_norm(square);
+    verdicts[i] = {
+        is_update ? state->update_coefficient() : state->gradient_coefficient(clip_to(most, norm)),
+        dropped};
     if (dropped) scalars->nonfinite = true;
     if (!dropped) scalars->squares[i] += norm * norm;
     if (i == 0 && micro_batches > scalars->micro_batches) scalars->micro_batches = micro_batches;

@@ -56,6 +56,20 @@ inline std::int64_t count_bits(std::span<mask_word const> mask) noexcept {
   return mask;
 }
 
+//! Returns a global mask of the elements that have this input and are not frozen.
+[[nodiscard]] inline std::vector<mask_word> input_mask(layout const& layout, span_input input) {
+  std::vector<mask_word> mask(static_cast<std::size_t>(layout.mask_words()));
+  auto const words = static_cast<std::size_t>(layout.words_per_shard());
+  for (int p = 0; p < layout.shards(); ++p) {
+    auto const block = std::span(mask).subspan(static_cast<std::size_t>(p) * words, words);
+    for (auto const& part : layout.group_ranges(p)) {
+      if (!part.frozen && part.updates == (input == span_input::update))
+        set_range(block, part.range);
+    }
+  }
+  return mask;
+}
+
 //! Makes the plan fit a mask out of a file, which may have been made at another density.
 inline void count_into_plan(layout const& layout, std::span<mask_word const> mask,
                             send_plan& plan) {

@@ -76,6 +76,8 @@ struct measure_job {
   received_messages received;
   std::uint16_t const* age;
   double* square;  //!< receives the shard's part of the mean gradient's squared norm; may be null
+  //! The shard's group ranges, or null if none has updates, which the norm leaves out.
+  layout::group_range const* ranges = nullptr;
 };
 
 //! Returns the mean gradient per step, given u, which is 1 - beta1 times the sum over tau steps.

@@ -10,6 +10,7 @@
 #include <cstring>
 
 #include <scape/config.hpp>
+#include <scape/detail/arithmetic/averaged_updates.hpp>
 #include <scape/detail/arithmetic/drift.hpp>
 #include <scape/detail/arithmetic/step_clock.hpp>
 #include <scape/detail/base/seal.hpp>
@@ -80,7 +81,9 @@ struct step_state {
   bool unsent = false;  //!< that gradient had an Inf or a NaN, and so step() has packed nothing
 
   bool broken = false;  //!< a collective has failed, and the host may not know: see alarm_of()
-  gradient_verdict verdict = {};  //!< `coefficient` and `skipped`, for a damped whole gradient
+  //! The coefficient and `skipped` by span_input, for a whole gradient that is added by tensor.
+  gradient_verdict verdicts[2] = {};
+  double update_square = 0;  //!< The squared norm of the updates in this rank's whole gradient.
   drift_state drift = {};
   step_clock clock = {};
 
@@ -94,6 +97,9 @@ struct step_state {
   [[nodiscard]] SCAPE_HOST_DEVICE float gradient_coefficient(float clip) const {
     return static_cast<float>((1 - static_cast<double>(scalars.beta1)) /
                               static_cast<double>(divisor) * static_cast<double>(clip));
+  }
+  [[nodiscard]] SCAPE_HOST_DEVICE float update_coefficient() const {
+    return static_cast<float>(1 - static_cast<double>(scalars.beta1)) * update_scale;
   }
   [[nodiscard]] SCAPE_HOST_DEVICE double gradient_norm(double square) const {
     return std::sqrt(square) / static_cast<double>(divisor);
@@ -167,6 +173,11 @@ struct set_divisor {
 //! sums over micro-batches, steps and ranks, so that finite gradients never add up to an Inf.
 inline constexpr double largest_norm = 0x1p96;
 
+//! Updates are not clipped, so one beyond largest_norm counts as not finite.
+[[nodiscard]] SCAPE_HOST_DEVICE inline bool is_finite_update(double square) {
+  return is_finite(square) && square <= largest_norm * largest_norm;
+}
+
 //! The factor that brings a finite norm down to `most`, or to largest_norm if that is 0.
 [[nodiscard]] SCAPE_HOST_DEVICE inline float clip_to(double most, double norm) {
   auto const limit = most > 0 && most < largest_norm ? most : largest_norm;
@@ -180,7 +191,8 @@ struct bound_gradient {
   double* square;
   double most;
   SCAPE_HOST_DEVICE void operator()() const {
-    bool const finite = state->is_finite_gradient(*square);
+    bool const finite =
+        state->is_finite_gradient(*square) && is_finite_update(state->update_square);
     state->own_norm = state->gradient_norm(*square);
     state->own_clip = clip_to(most, state->own_norm);
     state->drift.take_fingerprint(state->calls());
@@ -196,7 +208,8 @@ struct begin_step {
     s.skipped = s.nonfinite != 0 || s.broken;
     if (s.bias_correction) s.scalars.correct(s.steps + 1);
     s.coefficient = s.gradient_coefficient(s.own_clip);
-    s.verdict = {s.coefficient, s.skipped};
+    s.verdicts[0] = {s.coefficient, s.skipped};
+    s.verdicts[1] = {s.update_coefficient(), s.skipped};
     s.scalars.own_share = static_cast<float>(1.0 / ranks);
     s.set_clip_factor(1);
   }

@@ -53,11 +53,12 @@ struct update_job {
   }
   //! Returns the factor that turns a gradient sum over the ranks into the rule's input u. The sums
   //! already contain the global factor 1 - beta1, which is corrected for a group with its own
-  //! beta1.
-  [[nodiscard]] SCAPE_HOST_DEVICE float mean(int group) const noexcept {
-    if (group_scalars == nullptr) return state->mean;
-    return state->mean *
-           (state->scalars.inverse_one_minus_beta1 / group_scalars[group].inverse_one_minus_beta1);
+  //! beta1. Updates are not clipped.
+  [[nodiscard]] SCAPE_HOST_DEVICE float mean(layout::group_range const& range) const noexcept {
+    auto const common = range.updates ? state->scalars.own_share : state->mean;
+    if (group_scalars == nullptr) return common;
+    return common * (state->scalars.inverse_one_minus_beta1 /
+                     group_scalars[range.group].inverse_one_minus_beta1);
   }
 };
 

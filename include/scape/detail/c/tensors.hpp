@@ -49,6 +49,8 @@ void expect_values(caller op, std::span<float const> values, bool (*valid)(float
 template <class Context>
 void expect_moments(caller op, scape_tensor const& t, std::string const& label,
                     scape_settings const& settings) {
+  expect(settings.adamw_steps == 0 || !t.takes_updates, op,
+         label + " takes updates, so its run cannot continue AdamW's; leave adamw_steps at 0");
   if (settings.adamw_steps == 0) {
     expect(!t.first_moment && !t.second_moment && !t.master_weights, op,
            label + " has AdamW's state, but adamw_steps is 0; set it to the steps that AdamW took");
@@ -133,7 +135,8 @@ inline void append_next_layer(description& model, scape_tensor const& t, stacked
                 .lr_scale = t.lr_scale,
                 .decay_scale = decays ? t.decay_scale : 1,
                 .columns = damped ? static_cast<std::int64_t>(t.columns) : 1,
-                .transposed = damped && t.transposed},
+                .transposed = damped && t.transposed,
+                .input = t.takes_updates ? span_input::update : span_input::gradient},
                static_cast<std::byte*>(t.weights) + layer * stack.layer_bytes,
                {of_layer(t.first_moment), of_layer(t.second_moment), of_layer(t.master_weights)});
 }

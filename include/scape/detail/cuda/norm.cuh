@@ -205,11 +205,12 @@ __global__ void __launch_bounds__(window_threads, 3)
 }
 
 //! Sums the ranks' messages and computes the squared norm of the mean gradient, with one block per
-//! tile. The sums are also written to `stored` unless it is null.
+//! tile. The sums are also written to `stored` unless it is null. For `ranges`, see measure_job.
 template <class Code>
 __global__ void __launch_bounds__(window_threads, 4)
     measure(shard_entry shard, ranked_mask ranks, received_messages received, float* stored,
-            std::uint16_t const* age, step_state const* state, tile_sums out) {
+            std::uint16_t const* age, step_state const* state, layout::group_range const* ranges,
+            std::int64_t range_count, tile_sums out) {
   __shared__ double squares[tile_windows];
   auto const first = static_cast<int>(blockIdx.x) * tile_windows;
   auto const last = state->skipped
@@ -222,7 +223,10 @@ __global__ void __launch_bounds__(window_threads, 4)
         auto const* const sums = window_sums<Code>(w, shard, received, stored);
         auto const* const at = w.list();
         double square = 0;
+        auto const* range = ranges == nullptr ? nullptr : range_of(ranges, range_count, w.begin);
         w.for_each_value([&](int r) {
+          while (range != nullptr && range->range.end <= w.begin + at[r]) ++range;
+          if (range != nullptr && range->updates) return;
           auto const tau = static_cast<float>(age[w.begin + at[r]]);
           square =
               add_square(square, mean_gradient(sums[r] * state->mean, tau, state->scalars), tau);
@@ -315,7 +319,8 @@ float const* sum_and_measure(caller who, Context const& ctx, masked_shards const
     with_code(job.format, [&]<class Code>(Code) {
       cuda::launch(who, ctx, cuda::measure<Code>, blocks, cuda::window_threads,
                    cuda::first_entry(shard, job.format), cuda::ranked(shard), job.received, sums,
-                   job.age, job.state, out);
+                   job.age, job.state, job.ranges,
+                   std::ssize(shard.layout->group_ranges(shard.first)), out);
     });
   } else if (sums != nullptr) {
     reduce_messages(who, ctx, shard, job.format, job.received, sums);

@@ -15,6 +15,21 @@ namespace scape::detail {
 
 namespace cuda {
 
+//! Finds the group range that contains element i of the shard, by binary search.
+[[nodiscard]] __device__ inline layout::group_range const* range_of(
+    layout::group_range const* ranges, std::int64_t count, std::int64_t i) {
+  std::int64_t first = 0;
+  for (auto last = count - 1; first < last;) {
+    auto const middle = (first + last) / 2;
+    if (ranges[middle].range.end <= i) {
+      first = middle + 1;
+    } else {
+      last = middle;
+    }
+  }
+  return ranges + first;
+}
+
 //! Decodes the same two values from every rank's message and sums them in rank order. It loads from
 //! `Batch` ranks at a time to hide memory latency.
 template <class Code, int Batch>

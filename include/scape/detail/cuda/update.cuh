@@ -16,21 +16,6 @@ namespace scape::detail {
 
 namespace cuda {
 
-//! Finds the group range that contains element i of the shard, by binary search.
-[[nodiscard]] __device__ inline layout::group_range const* range_of(
-    layout::group_range const* ranges, std::int64_t count, std::int64_t i) {
-  std::int64_t first = 0;
-  for (auto last = count - 1; first < last;) {
-    auto const middle = (first + last) / 2;
-    if (ranges[middle].range.end <= i) {
-      first = middle + 1;
-    } else {
-      last = middle;
-    }
-  }
-  return ranges + first;
-}
-
 //! Applies the update rule to the elements of a window that one lane handles. They must be visited
 //! in ascending order.
 template <class Rule, class Weights>
@@ -59,8 +44,12 @@ struct lane_update {
     auto const tau = static_cast<float>(age);
     auto now = static_cast<float>(weight);
     if (own.rest != nullptr) now += rest;
-    Rule::update(scalars, job.arguments(*range),
-                 within(sum * job.mean(range->group), scalars.largest_sum), tau, m, v, now);
+    auto const u = within(sum * job.mean(*range), scalars.largest_sum);
+    if (range->updates) {
+      averaged_updates<Rule>::update(scalars, job.arguments(*range), u, tau, m, v, now);
+    } else {
+      Rule::update(scalars, job.arguments(*range), u, tau, m, v, now);
+    }
     own.age[i] = 0;
     own.m[i] = m;
     if (own.v != nullptr) own.v[i] = v;

@@ -157,4 +157,18 @@ void for_each_trailer(caller, host_context const&, masked_shards const& shards,
                    [&](shard_message const& m) { f(m.shard, m.data + m.shape.bytes()); });
 }
 
+//! Splits the window's selected values by the layout's groups, and calls f(group range, first,
+//! last) for each part. `first` and `last` index the selected values.
+template <class F>
+void for_each_group(window const& w, std::span<layout::group_range const> ranges, F const& f) {
+  auto range = std::partition_point(ranges.begin(), ranges.end(),
+                                    [&](auto const& r) { return r.range.end <= w.begin; });
+  for (std::int64_t first = 0; first < w.count; ++range) {
+    auto const end = std::min(range->range.end - w.begin, w.length);
+    auto const last = end == w.length ? w.count : w.rank(end);
+    if (last > first) f(*range, first, last == w.count ? w.lanes() : last);
+    first = last;
+  }
+}
+
 }  // namespace scape::detail

@@ -9,11 +9,13 @@
 #include <cstddef>
 #include <cstdint>
 #include <span>
+#include <utility>
 
 #include <scape/context/host.hpp>
 #include <scape/detail/arithmetic/norm.hpp>
 #include <scape/detail/arithmetic/staleness.hpp>
 #include <scape/detail/arithmetic/step_state.hpp>
+#include <scape/detail/host/mask_index.hpp>
 #include <scape/detail/host/reduce.hpp>
 #include <scape/workspace.hpp>
 
@@ -169,6 +171,7 @@ SCAPE_NOINLINE inline float const* sum_and_measure(caller, host_context const& c
   auto const& c = job.state->scalars;
   auto const mean = job.state->mean;
   auto const* const age = job.age;
+  auto const ranges = shard.layout->group_ranges(shard.first);
   message_shape const shape(job.format, n, shard.count(0));
   windows(ctx, shard.mask, n).for_each([&](window const& w) {
     w.prefetch(age);
@@ -176,7 +179,13 @@ SCAPE_NOINLINE inline float const* sum_and_measure(caller, host_context const& c
     alignas(64) window_values<> room;
     alignas(64) window_values<std::uint16_t> ages;
     auto const* const steps = w.load(age, ages);
-    auto const* const sums = sum_messages(w, shape, job.received, room);
+    auto const* sums = sum_messages(w, shape, job.received, room);
+    if (job.ranges != nullptr) {
+      if (sums != room) std::copy_n(std::exchange(sums, room), w.lanes(), room);
+      for_each_group(w, ranges, [&](auto const& range, std::int64_t first, std::int64_t last) {
+        if (range.updates) std::fill(room + first, room + last, 0.0F);
+      });
+    }
     squares[at(w.index)] = square_of_sums(sums, steps, static_cast<int>(w.count), mean, c);
   });
   *job.square = sum_of(squares);

@@ -35,20 +35,6 @@ T const* padded(window const& w, T const* packed, T* room) noexcept {
   return room;
 }
 
-//! Splits the window's selected values by the layout's groups, and calls f(group range, first,
-//! last) for each part. `first` and `last` index the selected values.
-template <class F>
-void for_each_group(window const& w, std::span<layout::group_range const> ranges, F const& f) {
-  auto range = std::partition_point(ranges.begin(), ranges.end(),
-                                    [&](auto const& r) { return r.range.end <= w.begin; });
-  for (std::int64_t first = 0; first < w.count; ++range) {
-    auto const end = std::min(range->range.end - w.begin, w.length);
-    auto const last = end == w.length ? w.count : w.rank(end);
-    if (last > first) f(*range, first, last == w.count ? w.lanes() : last);
-    first = last;
-  }
-}
-
 template <class Rule>
 void update_run(rule_scalars const& SCAPE_RESTRICT c, group_arguments const& SCAPE_RESTRICT group,
                 float mean, std::int64_t n, float const* SCAPE_RESTRICT sums,
@@ -186,8 +172,9 @@ void update_shard(caller, host_context const& ctx, masked_shards const& shard,
     }
     prefetch_state<4>(w, job);
     for_each_group(w, ranges, [&](auto const& range, std::int64_t first, std::int64_t last) {
-      update_run<Rule>(job.scalars(range.group), job.arguments(range), job.mean(range.group),
-                       last - first, sums + first, tau + first, m + first, v + first, now + first);
+      auto* const run = range.updates ? update_run<averaged_updates<Rule>> : update_run<Rule>;
+      run(job.scalars(range.group), job.arguments(range), job.mean(range), last - first,
+          sums + first, tau + first, m + first, v + first, now + first);
     });
     prefetch_state<5>(w, job);
     w.store(m, own.m);

@@ -67,6 +67,9 @@ struct state_arrays {
   //! A bit mask of the elements that are not frozen. It is empty if nothing is frozen, or if the
   //! optimizer has buckets.
   std::span<mask_word> trained;
+  //! These masks divide the trained elements into updates and gradients, for this rank's own norm.
+  //! If there are no updates, or the optimizer has buckets, `measured` is `trained`.
+  std::span<mask_word> updated, measured;
   std::span<double> exchanged;  //!< The buffer for all-gathers of norms, flags and start records.
   step_state* state;
 
@@ -78,6 +81,8 @@ struct state_arrays {
         .add<float>(config.keeps_weights() ? shard : 0)
         .add<std::uint16_t>(shard)
         .add<mask_word>(trained_words(l, config))
+        .add<mask_word>(input_words(l, config))
+        .add<mask_word>(input_words(l, config))
         .add<double>(doubles_per_rank * l.shards())
         .add<step_state>(1);
   }
@@ -89,6 +94,8 @@ struct state_arrays {
         rest(memory.take<float>(config.keeps_weights() ? l.shard_size(rank) : 0)),
         age(memory.take<std::uint16_t>(l.shard_size(rank))),
         trained(memory.take<mask_word>(trained_words(l, config))),
+        updated(memory.take<mask_word>(input_words(l, config))),
+        measured(updated.empty() ? trained : memory.take<mask_word>(input_words(l, config))),
         exchanged(memory.take<double>(doubles_per_rank * l.shards())),
         state(memory.take<step_state>(1).data()) {}
 
@@ -103,6 +110,11 @@ struct state_arrays {
     }
     auto const bits = trained_mask(l);
     runtime<Context>::copy(op, trained.data(), bits.data(), trained.size_bytes());
+    if (updated.empty()) return;
+    runtime<Context>::copy(op, updated.data(), input_mask(l, span_input::update).data(),
+                           updated.size_bytes());
+    runtime<Context>::copy(op, measured.data(), input_mask(l, span_input::gradient).data(),
+                           measured.size_bytes());
   }
   //! Returns pointers to this rank's sharded state, starting at element `first` of its shard.
   [[nodiscard]] owned_state owned(std::int64_t first = 0) const noexcept {
@@ -117,6 +129,9 @@ struct state_arrays {
  private:
   static std::int64_t trained_words(layout const& l, step_config const& config) noexcept {
     return config.options.buckets > 0 ? 0 : l.trained_words();
+  }
+  static std::int64_t input_words(layout const& l, step_config const& config) noexcept {
+    return config.options.buckets == 0 && l.has_updates() ? l.mask_words() : 0;
   }
   static residual_pointer take_residual(layout const& l, step_config const& config, arena& memory) {
     auto result = config.residual_type();

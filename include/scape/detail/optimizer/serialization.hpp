@@ -55,8 +55,8 @@ template <communicator C>
   expect_scratch(op, ctx.scratch.size(), s.needed_scratch);
   s.drain(op, ctx);
   auto const& o = s.config.options;
-  checkpoint_loader loader(op, {std::string(s.config.rule), o.lag, 0, 0, o.beta1}, s.model(),
-                           s.where, sections_of(s), s.damping ? &s.damping->plan() : nullptr);
+  checkpoint_loader loader(op, {stored_rule(s), o.lag, 0, 0, o.beta1}, s.model(), s.where,
+                           sections_of(s), s.damping ? &s.damping->plan() : nullptr);
   if (s.binding.audits) loader.check_shapes(!o.allow_reshape);
   if (s.binding.audits && !s.rates.values().empty()) loader.read_rates();
   if (s.binding.audits && !s.jumps.values().empty()) loader.read_history();

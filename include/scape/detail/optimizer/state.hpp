@@ -138,7 +138,7 @@ struct optimizer_state : optimizer_shape {
     }
     if (config.options.damping > 0) damping = std::make_unique<damper<C>>(who(), matrices, storage);
     if (damping && !damping->plan().has_bases() && where.part.count == 1 &&
-        within.slice_begins.empty())
+        within.slice_begins.empty() && !layout.has_updates())
       warn(who(), "damping finds no span with at least 4 rows and columns, and damps nothing");
     if (intake) intake->take_workspace(who(), bucket_layouts(), storage);
     if (intake && delay) delay->use_workspace(*intake, config);
@@ -263,6 +263,8 @@ struct optimizer_state : optimizer_shape {
   //! Whether the step counter advances after the top-k. Otherwise it advances before the update,
   //! which saves a kernel launch.
   [[nodiscard]] bool counts_last() const noexcept { return !intake && on_host; }
+  //! Whether a whole gradient is added to the residual tensor by tensor, before it is packed.
+  [[nodiscard]] bool adds_by_tensor() const noexcept { return damping || layout.has_updates(); }
   [[nodiscard]] bool needs_own_norm() const {
     return options().skip_nonfinite || own_norm_bound != 0;
   }

@@ -16,6 +16,24 @@
 
 namespace scape::detail {
 
+//! Returns the rule's name as a checkpoint has it. The name also identifies the spans that take
+//! updates, since their state means something else. A binding compares those itself.
+template <communicator C>
+[[nodiscard]] std::string stored_rule(optimizer_state<C> const& s) {
+  std::int64_t count = 0;
+  xxh64 which;
+  for (std::int64_t index = 0; auto const& span : s.model().spans()) {
+    if (span.input == span_input::update) {
+      ++count;
+      which.add(static_cast<std::uint64_t>(index));
+    }
+    ++index;
+  }
+  if (count == 0 || !s.binding.audits) return std::string(s.config.rule);
+  return concat({s.config.rule, " with span_input::update in ", count, " spans (hash ",
+                 static_cast<std::int64_t>(which.value() >> 32), ")"});
+}
+
 //! Returns the state's arrays as checkpoint sections. The step counters belong to the header.
 template <communicator C>
 [[nodiscard]] std::vector<checkpoint_section> sections_of(optimizer_state<C> const& s) {
@@ -49,7 +67,7 @@ template <communicator C>
                        .boundaries = s.where.boundaries,
                        .beta1 = o.beta1,
                        .ranks = s.who().size,
-                       .rule = std::string(s.config.rule)};
+                       .rule = stored_rule(s)};
   for (auto const& tensor : s.layout.spans()) {
     header.names.push_back(tensor.name);
     header.lengths.push_back(tensor.length);

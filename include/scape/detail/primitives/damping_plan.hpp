@@ -34,8 +34,8 @@ SCAPE_COLD inline void expect_shapes(caller op, layout const& model, char const*
       "such as a bias";
   bool any = model.size() == 0;
   for (auto const& span : model.spans()) {
-    any = any || span.columns > 0;
-    if (span.policy == span_policy::frozen || span.length == 0) continue;
+    any = any || span.columns > 0 || takes_updates(span);
+    if (span.policy == span_policy::frozen || span.length == 0 || takes_updates(span)) continue;
     auto const name = [&span] {
       return span.name.empty() ? concat({"the span at offset ", span.offset})
                                : concat({"span '", span.name, "'"});

@@ -3,8 +3,8 @@
 
 //! @file
 //! The only place where a gradient is added to the error-feedback residual. gradient_adder adds
-//! single tensors and damped gradients in a separate pass. An undamped whole gradient is added by
-//! the pass that packs the messages, which saves one pass over memory.
+//! single tensors in a separate pass, and so a whole gradient that is damped or has updates. Any
+//! other is added by the pass that packs the messages, which saves one pass over memory.
 
 #include <algorithm>
 #include <array>
@@ -21,8 +21,8 @@
 namespace scape::detail {
 
 //! Returns the input for a packing pass that also adds `gradient` to the residual. In a hierarchy,
-//! `gradient` is the node's mean. With damping the pass adds nothing, because add_damped() has
-//! already added the gradient.
+//! `gradient` is the node's mean. The pass adds nothing if add_by_tensor() has already added
+//! the gradient.
 template <communicator C, class Gradient>
 [[nodiscard]] error_feedback<Gradient, grow_older> add_while_packing(optimizer_state<C> const& s,
                                                                      Gradient gradient,
@@ -30,7 +30,7 @@ template <communicator C, class Gradient>
   return {.gradient = gradient,
           .residual = s.arrays.float_residual(),
           .coefficient = 0,
-          .stored_coefficient = s.damping ? nullptr : &s.arrays.state->coefficient,
+          .stored_coefficient = s.adds_by_tensor() ? nullptr : &s.arrays.state->coefficient,
           .visit_own = {s.arrays.age.data(), counted_silence(s.config.bounds_staleness)},
           .clips_outliers = true,
           .only_messages = only_messages};
@@ -66,24 +66,17 @@ class gradient_adder {
   //! Adds `gradient` to the residual, starting at element `first`. Depending on its norm, the
   //! gradient is clipped or dropped. `draw` seeds the stochastic rounding: see rounding_noise.
   void add_to_residual(std::span<T const> gradient, std::int64_t first, int draw) {
-    if (gradient.empty()) return;
-    if (verdict_count_ == capacity) flush();
-    gradients_[verdict_count_++] = s_->needs_own_norm() ? gradient : gradient.first(0);
-    auto const last = first + std::ssize(gradient);
-    for (auto b = s_->bucket_of(last - 1) + 1; b-- > 0;) {
-      auto const& into = s_->buckets[b];
-      if (into.end() <= first) break;
-      auto const begin = std::max(into.begin, first), skipped = begin - into.begin;
-      add_range(gradient.data(), first, {begin, std::min(into.end(), last)},
-                s_->intake->residual.of(op_, ctx_, b) + skipped, draw,
-                into.model_begin - into.begin);
+    while (!gradient.empty()) {
+      auto const [input, length] = leading_run({first, first + std::ssize(gradient)});
+      add_with_verdict(gradient.first(at(length)), first, draw, input);
+      gradient = gradient.subspan(at(length));
+      first += length;
     }
-    observe(gradient, first);
   }
   //! Adds one tensor's gradient to the residual, using the clip factor and the skip decision that
   //! were already computed for the whole gradient. Only for an optimizer without buckets.
-  void add_judged(std::span<T const> gradient, std::int64_t first) {
-    verdict_count_ = measured_ = 1;
+  void add_judged(std::span<T const> gradient, std::int64_t first, span_input input) {
+    verdict_count_ = measured_ = 1 + static_cast<std::size_t>(input);
     add_range(gradient.data(), first, {first, first + std::ssize(gradient)},
               s_->arrays.residual + first, 0, 0);
     observe(gradient, first);
@@ -111,6 +104,35 @@ class gradient_adder {
  private:
   static constexpr std::size_t capacity = uses_device_memory<context_type> ? batch_tensors : 1;
 
+  //! Returns the input of the first element of `range`, and how many elements in a row have it. A
+  //! node's mean may cover several tensors.
+  [[nodiscard]] std::pair<span_input, std::int64_t> leading_run(index_range range) const noexcept {
+    if (!s_->layout.has_updates()) return {span_input::gradient, range.size()};
+    auto const spans = s_->layout.spans();
+    auto next = std::ranges::partition_point(
+        spans, [&](auto const& span) { return span.offset + span.length <= range.begin; });
+    auto const input = next->input;
+    while (next != spans.end() && next->offset < range.end && next->input == input) ++next;
+    return {input,
+            std::min(next == spans.end() ? range.end : next->offset, range.end) - range.begin};
+  }
+  //! Queues the norm of `gradient`, which has one kind of input, and its addition to the residual.
+  void add_with_verdict(std::span<T const> gradient, std::int64_t first, int draw,
+                        span_input input) {
+    if (verdict_count_ == capacity) flush();
+    inputs_[verdict_count_] = input;
+    gradients_[verdict_count_++] = s_->needs_own_norm() ? gradient : gradient.first(0);
+    auto const last = first + std::ssize(gradient);
+    for (auto b = s_->bucket_of(last - 1) + 1; b-- > 0;) {
+      auto const& into = s_->buckets[b];
+      if (into.end() <= first) break;
+      auto const begin = std::max(into.begin, first), skipped = begin - into.begin;
+      add_range(gradient.data(), first, {begin, std::min(into.end(), last)},
+                s_->intake->residual.of(op_, ctx_, b) + skipped, draw,
+                into.model_begin - into.begin);
+    }
+    observe(gradient, first);
+  }
   //! Adds the gradient's elements in `range` to `sums`, and damps those that belong to matrices.
   //! `range` indexes the optimizer's vector, in which `gradient` starts at element `first`. Adding
   //! `shift` to such an index gives the index in the model.
@@ -163,7 +185,7 @@ class gradient_adder {
   SCAPE_NOINLINE void enqueue() {
     if (addition_count_ == 0 && damped_.empty() && observed_.empty()) return;
     phase<context_type> const adding("scape::add");
-    accumulation how{s_->trainer_state(), s_->noise_rank(), &s_->arrays.state->verdict, to_float_};
+    accumulation how{s_->trainer_state(), s_->noise_rank(), s_->arrays.state->verdicts, to_float_};
     if constexpr (Judges) how.verdicts = judge();
     std::span<addition<T> const> const all(additions_.data(), std::exchange(addition_count_, 0));
     accumulate(op_, ctx_, all, how);
@@ -174,9 +196,11 @@ class gradient_adder {
     auto* const scalars = s_->intake->scalars;
     if (auto const first = std::exchange(measured_, verdict_count_); first < verdict_count_) {
       std::span<std::span<T const> const> const all(gradients_.data(), verdict_count_);
-      own_norms(op_, ctx_, all.subspan(first), scalars->norms,
-                clip_or_drop{s_->trainer_state(), scalars, scalars->verdicts + first,
-                             s_->own_norm_bound, s_->options().skip_nonfinite, micro_batches_});
+      clip_or_drop then{s_->trainer_state(),          scalars,
+                        scalars->verdicts + first,    s_->own_norm_bound,
+                        s_->options().skip_nonfinite, micro_batches_};
+      std::copy_n(inputs_.begin() + first, verdict_count_ - first, then.inputs);
+      own_norms(op_, ctx_, all.subspan(first), scalars->norms, then);
     }
     return verdict_count_ == 0 ? nullptr : scalars->verdicts;
   }
@@ -185,6 +209,7 @@ class gradient_adder {
   context_type ctx_;
   optimizer_state<C>* s_;
   std::array<std::span<T const>, capacity> gradients_ = {};
+  std::array<span_input, capacity> inputs_ = {};
   std::array<addition<T>, capacity> additions_ = {};
   row_jobs<context_type, T> damped_, observed_;
   std::size_t verdict_count_ = 0, measured_ = 0, addition_count_ = 0;
@@ -192,16 +217,17 @@ class gradient_adder {
   bool to_float_ = true;
 };
 
-//! Damps a whole gradient and adds it to the residual. `gradient` is the host's view, as returned
+//! Adds a whole gradient to the residual, and damps it. `gradient` is the host's view, as returned
 //! by runs_of(). begin_step must have run, since it computes the gradient's coefficient.
 template <communicator C, class Gradient>
-SCAPE_NOINLINE void add_damped(caller op, typename C::context_type const& ctx,
-                               optimizer_state<C>& s, Gradient const& gradient) {
+SCAPE_NOINLINE void add_by_tensor(caller op, typename C::context_type const& ctx,
+                                  optimizer_state<C>& s, Gradient const& gradient) {
   gradient_adder<C, pointee<Gradient>, false> adder(op, ctx, s);
   for (auto const& span : s.layout.spans()) {
     if (span.policy == span_policy::frozen || span.length == 0) continue;
     auto const tensor = window_at(gradient, span.offset, span.length);
-    if (is_contiguous(tensor)) adder.add_judged({address_of(tensor), at(span.length)}, span.offset);
+    if (is_contiguous(tensor))
+      adder.add_judged({address_of(tensor), at(span.length)}, span.offset, span.input);
   }
   adder.flush();
 }

@@ -59,9 +59,12 @@ SCAPE_NOINLINE void finish_exchange(caller op, typename C::context_type const& c
     flight.received = b.exchange().finish_exchange(b.beside_messages(ctx));
   }
   named const summing("scape::sum");
-  measure_job const job{scalars, s.options().format, flight.received,
+  measure_job const job{scalars,
+                        s.options().format,
+                        flight.received,
                         s.arrays.age.data() + b.owned_begin,
-                        s.options().max_norm > 0 ? square : nullptr};
+                        s.options().max_norm > 0 ? square : nullptr,
+                        b.layout->has_updates() ? b.scaled.ranges() : nullptr};
   arena scratch(flight.scratch, op);
   flight.sums = sum_and_measure(op, ctx, flight.shards.only(s.rank()), job, scratch);
   flight.scratch = scratch.rest();

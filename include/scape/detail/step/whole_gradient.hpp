@@ -39,7 +39,11 @@ struct whole_gradient {
     named const checking("scape::check");
     auto* const state = s.arrays.state;
     if (!s.needs_own_norm()) return {};
-    own_norm(op, ctx, s.layout, s.arrays.trained.data(), gradient, state,
+    if (s.layout.has_updates()) {
+      own_norm(op, ctx, s.layout, s.arrays.updated.data(), gradient, state,
+               bound_gradient{nullptr, &state->update_square, 0});
+    }
+    own_norm(op, ctx, s.layout, s.arrays.measured.data(), gradient, state,
              bound_gradient{state, sums.own(), s.own_norm_bound});
     if (!s.options().skip_nonfinite) return {};
     add_terms const own{sums.own(), 1, nullptr, state};
@@ -124,13 +128,13 @@ struct whole_gradient {
   //! Whether to send the values concurrently with the all-gather of the non-finite flags. That
   //! saves a one-way latency, but costs a second pass over the gradient, since the residual may
   //! change only once the flags are known. The messages are the same either way, so each rank
-  //! decides from its own timings. A damped gradient exists only in the residual, and cannot be
-  //! sent early.
+  //! decides from its own timings. A gradient that is added by tensor exists only in the residual,
+  //! and cannot be sent early.
   [[nodiscard]] bool sends_early() const noexcept {
     constexpr double least_ms = 2, ms_per_element = 0.5e-6;
     bool const mask_is_known =
         s.options().lag > 0 && !s.config.scores_before_send && s.call() >= s.options().lag;
-    return optimizer_state<C>::on_host && mask_is_known && !s.damping &&
+    return optimizer_state<C>::on_host && mask_is_known && !s.adds_by_tensor() &&
            s.flag_wait_ms > least_ms + ms_per_element * static_cast<double>(s.layout.size());
   }
 
@@ -139,8 +143,8 @@ struct whole_gradient {
     auto& b = s.buckets[0];
     auto* const state = s.arrays.state;
     runtime::run(op, ctx, in_order(nonfinite, begin_step{state, s.ranks()}));
-    if (s.damping) add_damped(op, ctx, s, gradient_runs);
-    auto mask = acquire_mask(op, ctx, s, scores(!s.damping));
+    if (s.adds_by_tensor()) add_by_tensor(op, ctx, s, gradient_runs);
+    auto mask = acquire_mask(op, ctx, s, scores(!s.adds_by_tensor()));
     adopt_bases(op, ctx, s);
     arena memory(message_memory, op);
     // In a delayed step, the next mask overwrites this one before the weight update is applied.
@@ -166,9 +170,9 @@ struct whole_gradient {
   void start(bool only_messages, exchange_overlap<context_type> const& overlap) const {
     named const sending("scape::reduce_scatter");
     auto& b = s.buckets[0];
-    // add_damped() has already added the gradient to the residual. Only a rule with unbounded
+    // add_by_tensor() has already added the gradient to the residual. Only a rule with unbounded
     // staleness reads the gradient again, to count the staleness.
-    if (s.damping && s.config.bounds_staleness) {
+    if (s.adds_by_tensor() && s.config.bounds_staleness) {
       b.exchange().start_exchange(b.beside_messages(ctx), b.flight.buffers, s.arrays.residual,
                                   overlap);
       return change_ages(op, ctx, s, b, 1, b.flight.shards.skip);

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from . import plain, routes
 from .communicator import Communicator
 from .lifeline import link_of
+from .lost_connections import while_all_live
 
 T = TypeVar("T")
 
@@ -64,7 +65,8 @@ def all_to_all(
     """Runs an all-to-all-v on host bytes, via the GPU for NCCL. Returns the received bytes."""
     message = torch.from_numpy(sent).to(comm.carrier)
     arrived = message.new_empty(sum(receive_sizes), dtype=torch.uint8)
-    comm.run(dist.all_to_all_single, arrived, message, receive_sizes, send_sizes)
+    arguments = arrived, message, receive_sizes, send_sizes
+    while_all_live(comm, partial(comm.run, dist.all_to_all_single, *arguments))
     comm.confirm(on_host=True)
     result: np.ndarray = arrived.cpu().numpy()
     return result

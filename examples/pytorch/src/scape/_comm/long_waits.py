@@ -19,7 +19,7 @@ from .notices import log
 LONG_SECONDS, POLL_SECONDS, SUSPENDED_SECONDS = 10.0, 0.5, 2.0
 
 _lock = threading.Lock()
-_waits: set[_Watched] = set()
+_waits: set[Watched] = set()
 _is_watched = False
 
 
@@ -29,7 +29,12 @@ def name_peers(peers: Iterable[int]) -> str:
     return names if ranks else "the other ranks"
 
 
-class _Watched(ABC):
+def in_thread(action: Callable[[], None]) -> None:
+    """Starts an action that a check() must not wait for."""
+    threading.Thread(target=action, name="scape-watch", daemon=True).start()
+
+
+class Watched(ABC):
     """A context manager, within which the watching thread calls check() now and then."""
 
     def __enter__(self) -> None:
@@ -50,7 +55,7 @@ class _Watched(ABC):
         """Must not block."""
 
 
-class Deadline(_Watched):
+class Deadline(Watched):
     """Calls `expire` on a new thread, once the block has lasted longer than `seconds()`."""
 
     def __init__(self, seconds: Callable[[], float], expire: Callable[[], None]) -> None:
@@ -60,10 +65,10 @@ class Deadline(_Watched):
     def check(self) -> None:
         if not self.has_expired and time.monotonic() - self._begin > self._seconds():
             self.has_expired = True
-            threading.Thread(target=self._expire, name="scape-watch", daemon=True).start()
+            in_thread(self._expire)
 
 
-class Wait(_Watched):
+class Wait(Watched):
     """Logs one wait, while it lasts and when it ends. Another thread may call `ranks`, which
     returns this rank, and those whose messages have not arrived, as far as it can tell."""
 

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable
 from concurrent import futures
 from concurrent.futures import Future
+from datetime import timedelta
 from functools import partial
 from typing import TypeVar
 
@@ -24,6 +25,7 @@ from .failures import explain_errors
 from .host import interfaces
 from .host.mesh import tensors_of
 from .host.rendezvous import connect_gloo
+from .host.stuck_waits import StuckWait
 from .lifeline import Lifeline, Link, link_of
 from .transport import HOST, carrier
 
@@ -55,14 +57,18 @@ class SideChannel:
 
     Attributes:
         name: a random word that all ranks share.
-        timeout: how long a rank waits for a message.
+        timeout: how long a rank waits for a message. That is the group's, or `limit` if less.
     """
 
-    def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
+    def __init__(
+        self, group: dist.ProcessGroup | None, device: torch.device, limit: timedelta | None = None
+    ) -> None:
         group = group or dist.group.WORLD
         parent, self.name = link_of(group), first_object(group, secrets.token_hex(8))
         self.rank, self.size = group.rank(), group.size()
-        self.timeout = c10d.group_timeout(group, carrier(group, device))
+        self.timeout = min(
+            c10d.group_timeout(group, carrier(group, device)), limit or timedelta.max
+        )
         self._waits: list[Future[None]] = []
         self._lifeline = Lifeline() if parent is None else parent.lifeline.branch()
         store, address = (parent.store, parent.address) if parent else (c10d.store_of(group), None)
@@ -132,7 +138,12 @@ class SideChannel:
     def _to_all(self, message: bytearray, lengths: list[int], tag: int) -> list[bytearray]:
         rows = [message if r == self.rank else bytearray(n) for r, n in enumerate(lengths)]
         peers = [peer for peer in range(self.size) if peer != self.rank]
-        works = [self.receive(rows[peer], peer, tag) for peer in peers if rows[peer]]
-        for work in works + [self.send(message, peer, tag) for peer in peers if message]:
-            work.wait()
+        works = [(peer, self.receive(rows[peer], peer, tag)) for peer in peers if rows[peer]]
+        works += [(peer, self.send(message, peer, tag)) for peer in peers if message]
+        if works:
+            stuck = StuckWait(self._lifeline, self._link.backend)
+            with stuck:
+                for peer, work in works:
+                    stuck.note_message(peer)
+                    work.wait()
         return rows

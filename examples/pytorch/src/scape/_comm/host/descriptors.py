@@ -26,6 +26,12 @@ def handle_of(descriptor: int) -> Handle:
     return Handle(descriptor, os.fstat(descriptor).st_ino)
 
 
+def is_open(handle: Handle) -> bool:
+    with suppress(OSError):
+        return handle_of(handle.descriptor) == handle
+    return False
+
+
 def copy_of(descriptor: int) -> socket.socket:
     """Returns a socket object for a duplicate of `descriptor`. SOCK_NONBLOCK keeps Python from
     applying its default timeout, which would also change the original's blocking mode.

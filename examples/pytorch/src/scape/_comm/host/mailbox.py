@@ -15,10 +15,11 @@ import threading
 import time
 import weakref
 import zlib
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import product
 from typing import Any, NamedTuple
 
@@ -27,7 +28,8 @@ import torch.distributed as dist
 
 from ..._torch import c10d
 from ..connections import disconnect, disconnect_with
-from ..lifeline import Link, link_of
+from ..lifeline import Lifeline, Link, link_of
+from . import stuck_waits
 from .courier import Courier
 from .mesh import Delivery, Mesh, Messages, deliver, tensors_of
 
@@ -65,27 +67,50 @@ class _Exchange(NamedTuple):
 
 
 class _Works(Messages):
-    """The sends and receives of one exchange. The mailbox keeps them until they have ended."""
+    """The sends and receives of one exchange. The mailbox keeps them until they have ended.
+
+    Attributes:
+        peers: the other end of each of the `receives`, and then of each of the `sends`.
+        longest: the most bytes from or to one peer.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.error: str | None = None
         self.lock = threading.RLock()
+        self.peers, self.longest = deque[int](), 0
 
-    def wait(self, timeout: timedelta, link: Link | None, sends: bool = True) -> None:
+    def note_peer(self, peer: int, size: int) -> None:
+        """Call it after adding the receives, or later the sends, of `size` bytes for `peer`."""
+        self.peers += [peer] * (len(self.receives) + len(self.sends) - len(self.peers))
+        self.longest = max(self.longest, size)
+
+    def wait(
+        self, timeout: timedelta, link: Link | None, sends: bool = True, backend: Any = None
+    ) -> None:
         """Waits for the receives and, if `sends`, for the sends. A failure is stored in `error`.
         Pass sends=False only if all messages have arrived. With a `link`, closing the group
-        interrupts the wait.
+        interrupts the wait. With their `backend`, so does a death in the middle of a message.
         """
 
-        def wait_for_each() -> None:
+        def wait_for_each(note: Callable[[int], object] = id) -> None:
             for works in (self.receives, self.sends) if sends else (self.receives,):
                 while works and self.error is None:
+                    note(self.peers.popleft())
                     works.popleft().wait(timeout)
 
+        # The interruption takes a thread, and those cannot start while the interpreter ends.
+        may_stick = self.longest >= stuck_waits.LEAST_BYTES and threading.main_thread().is_alive()
         with self.lock:
             try:
-                if link is not None and sends and (self.receives or self.sends):
+                if not (sends and (self.receives or self.sends)):
+                    wait_for_each()
+                elif may_stick and backend is not None:
+                    lifeline = Lifeline() if link is None else link.lifeline
+                    stuck = stuck_waits.StuckWait(lifeline, backend)
+                    with stuck:
+                        lifeline.run(partial(wait_for_each, stuck.note_message))
+                elif link is not None:
                     link.lifeline.run(wait_for_each)
                 else:
                     wait_for_each()
@@ -127,7 +152,7 @@ class Transfer:
             mailbox.send_held()
         with works.lock:
             sends = works.is_direct or not self._has_arrived
-            works.wait(mailbox.timeout(), mailbox.link, sends)
+            works.wait(mailbox.timeout(), mailbox.link, sends, mailbox.backend)
             deliveries, self.deliveries = self.deliveries, []
             if works.error is None and not works.have_arrived():
                 works.error = "a message belongs to another call"
@@ -169,6 +194,11 @@ class Mailbox:
         self._started: dict[int, tuple[weakref.ref[Transfer], _Works]] = {}
         self._count, self._is_connected, self._has_lost_a_peer = 0, False, False
         self._lock = threading.RLock()
+
+    @property
+    def backend(self) -> Any:
+        """The group's own gloo backend, or None after close()."""
+        return self._main.backend
 
     @property
     def capacity(self) -> int:
@@ -268,7 +298,7 @@ class Mailbox:
         """
         for earlier, (transfer, works) in self._started.copy().items():
             if earlier == number or (earlier < number and transfer() is None):
-                works.wait(self.timeout(), self.link)
+                works.wait(self.timeout(), self.link, backend=self.backend)
                 if works.error is None:
                     self._started.pop(earlier, None)
 
@@ -352,6 +382,7 @@ class Mailbox:
                         continue
                     for mesh, stripe, seal in self._stripes_of(kind, part):
                         deliveries += mesh.receive_long(works, peer, stripe, seal)
+            works.note_peer(peer, size)
 
     def _send(self, works: _Works, kind: str, of: Sequence[Sequence[memoryview]]) -> None:
         """`of[r]` has each exchange's message to rank r."""
@@ -366,13 +397,14 @@ class Mailbox:
             size = sum(map(len, parts := of[peer]))
             if 0 < size <= longest:
                 send_short(peer, parts, size)
-                continue
-            for part in filter(None, parts):
-                if len(part) <= longest:
-                    send_short(peer, [part], len(part))
-                    continue
-                for mesh, stripe, seal in self._stripes_of(kind, part):
-                    mesh.send_long(works, peer, stripe, seal)
+            else:
+                for part in filter(None, parts):
+                    if len(part) <= longest:
+                        send_short(peer, [part], len(part))
+                        continue
+                    for mesh, stripe, seal in self._stripes_of(kind, part):
+                        mesh.send_long(works, peer, stripe, seal)
+            works.note_peer(peer, size)
 
     def _release_if_dropped(self, transfer: Transfer) -> None:
         """Arranges for an all-gather to be completed in the background if its Transfer is deleted

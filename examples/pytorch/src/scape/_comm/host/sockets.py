@@ -40,6 +40,7 @@ _KEY = struct.Struct("8s")
 Address = tuple[str, int]
 
 _done: WeakKeyDictionary[dist.ProcessGroup, set[object]] = WeakKeyDictionary()
+_adopted: WeakKeyDictionary[Any, list[Handle]] = WeakKeyDictionary()
 _has_warned = False
 
 
@@ -213,7 +214,13 @@ def adopt_gloo(backends: Sequence[Any], secret: Secret, timeout: timedelta) -> l
             disconnect(backend)
         raise
     _tune(found, timeout, nccl=False)
+    _adopted[backends[0]] = handles
     return listeners.behind(handles)
+
+
+def adopted(backend: Any) -> list[Handle]:
+    """Returns the sockets that adopt_gloo() has found for `backend`."""
+    return _adopted.get(backend, [])
 
 
 def tune_on_host(group: dist.ProcessGroup | None) -> None:

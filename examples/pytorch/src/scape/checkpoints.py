@@ -9,8 +9,8 @@ import secrets
 import sys
 import time
 import weakref
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -39,12 +39,16 @@ from ._checkpoints.state import State
 from ._checkpoints.throttle import Throttle
 from ._comm import standalone
 from ._comm.error_text import without_prefix
+from ._comm.handlers import handler
 from ._comm.lifeline import PeerError, link_of
 from ._comm.notices import announce, log
 from ._comm.side_channel import SideChannel
 from ._comm.transport import HOST
+from ._step.pauses import saving
 from ._step.stop import STOPPED_STATUS, stop_requested
+from ._torch import c10d
 from ._watch.audit import listed
+from ._watch.call_order import orders_among
 from .optimizer import SparseOptimizer
 
 _MOST_STEPS = 10**18 - 1
@@ -224,9 +228,14 @@ class Checkpoints:
                 or infinite, weights differ between the replicas, a value cannot be stored, another
                 job saves to the folder, or it has checkpoints and load() was not called. If a rank
                 could not write a file of an earlier save, this save still goes on.
+            RuntimeError: within seconds, if other ranks go on stepping. The job cannot continue.
             PeerError: if a rank is lost.
         """
         step = _count("step", step, 0)
+        with self._on_all_ranks("Checkpoints.save()"):
+            self._save(step)
+
+    def _save(self, step: int) -> None:
         try:
             courier = self._connected()
             courier.wait_for_writes()
@@ -260,14 +269,15 @@ class Checkpoints:
             PeerError: if a rank is lost.
         """
         _unconfirmed.pop(self._folder.path, None)
-        courier = self._connected()
-        # A change of ranks may have cut the copies short.
-        lasts = courier.sites.channel.gather(self._parent if self._may_spread else None)
-        if key := _latest(lasts):
-            courier.spread(key)
-        courier.wait()
-        failures, self._failures[:] = "; ".join(self._failures), []
-        expect_none(courier.sites.channel.gather(failures))
+        with self._on_all_ranks("Checkpoints.wait()"):
+            courier = self._connected()
+            # A change of ranks may have cut the copies short.
+            lasts = courier.sites.channel.gather(self._parent if self._may_spread else None)
+            if key := _latest(lasts):
+                courier.spread(key)
+            courier.wait()
+            failures, self._failures[:] = "; ".join(self._failures), []
+            expect_none(courier.sites.channel.gather(failures))
 
     @property
     def stop_requested(self) -> bool:
@@ -327,13 +337,30 @@ class Checkpoints:
     def _is_elastic(self) -> bool:
         return self._leader is not None and self._leader._replica.regrouped
 
+    @handler
+    def _on_all_ranks(self, name: str) -> Iterator[None]:
+        """Counts the block as a wait, and ends it if other ranks train on. Those may be stepping an
+        optimizer that is not in the state."""
+
+        def interrupt() -> None:
+            if self._courier is None:
+                standalone.close(self._given_group)
+            else:
+                self._courier.sites.channel.close("the ranks make different calls")
+
+        with saving(), ExitStack() as calls:
+            for order in orders_among(self._given_group):
+                calls.enter_context(order.call(name, interrupt))
+            yield
+
     def _connected(self) -> Courier:
         """Collective after a change of ranks. Returns the courier of the present ones."""
-        group = self._given_group
+        group, limit = self._given_group, None
         if self._leader is None:
             standalone.ensure_default_group(HOST, TIMEOUT)
         else:
             replica = self._leader._replica
+            limit = c10d.group_timeout(replica.replicas.group, replica.replicas.carrier)
             is_standalone = link_of(replica.replicas.group) is not None
             if is_standalone or (replica.regrouped and not replica.parts.groups):
                 group = replica.replicas.group
@@ -342,7 +369,7 @@ class Checkpoints:
             if self._courier is not None:
                 self._courier.close("the ranks have changed")
             self._courier = self._run = None
-            channel = SideChannel(group, State(self._given).device)
+            channel = SideChannel(group, State(self._given).device, limit)
             self._courier = Courier(
                 Sites(channel, self._folder, self._throttle), self._keep, self._failures
             )

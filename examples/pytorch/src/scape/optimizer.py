@@ -559,6 +559,7 @@ class SparseOptimizer(torch.optim.Optimizer):
         found_inf, self._training.found_inf = self._training.found_inf, None
         if self._training.leader is None:
             expect_no_capture(self._training.device)
+            self._training.order.note_step()
             for optimizer in self, *self._followers:
                 optimizer._replica.arrive()
             scaled = found_inf is not None or hasattr(self, "found_inf")
@@ -648,6 +649,7 @@ class SparseOptimizer(torch.optim.Optimizer):
             gradients = (p.grad for p in tensors if p.grad is not None)
             for gradient in map(local, gradients):
                 flag += ~gradient.to_dense().isfinite().all()
+            self._training.order.note_step()
             self._replica.any_rank(flag)
             self._training.has_agreed = True
         else:
@@ -668,9 +670,9 @@ class SparseOptimizer(torch.optim.Optimizer):
         and does not wait for the one in flight. Until a step has been delivered, it waits for the
         norm of that one.
 
-        "wait_ms" is how long training stood still for the step's communication, and
-        "total_wait_ms" the sum of those. "late_rank" is the rank of `process_group`, or the node,
-        that had its gradient last, "late_ms" after the first; it is -1 if none was later.
+        "wait_ms" is how long training stood still for the step's communication and for the saves
+        before it, and "total_wait_ms" the sum of those. "late_rank" is the rank of `process_group`,
+        or the node, that had its gradient last, "late_ms" after the first; -1 if none was later.
         "transfer_ms" is how long the communication took from then on, and "link_mbit_per_s" what
         this rank received in that time. See docs/waiting.md in the repository.
 

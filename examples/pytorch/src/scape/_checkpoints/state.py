@@ -129,11 +129,11 @@ class State:
         if (optimizer := self.optimizers.get(name)) is None:
             return entry.state_dict() if is_stateful(entry) else entry
         optimizer.release_consolidated_state()
-        optimizer._checkpointer.adds_checksums = False  # The files get hashes after the pause.
+        optimizer._checkpointer.is_for_checkpoints = True
         try:
             value = entry.state_dict()
         finally:
-            optimizer._checkpointer.adds_checksums = True
+            optimizer._checkpointer.is_for_checkpoints = False
         optimizer._replica.expect_working()
         return value
 

@@ -4,12 +4,14 @@
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
 
 from .._comm.communicator import PeerError
 from .._comm.consistency import agreeing, expect_agreement
+from .._comm.lost_connections import while_all_live
 from .._model.groups import settings_of
 from .._model.options import Options
 from .._model.parameters import named_entries
@@ -34,6 +36,7 @@ from .._state.format import (
 from .._state.load import SavedState
 from .._state.local import OverwriteWarning
 from .._state.lone_saves import Meeting, guarded
+from .._step.pauses import Pauses, saving
 from .._step.replica import Replica
 from .parameter_change import tensors_with_state, training_only
 from .training import Training, on_own_device
@@ -48,14 +51,15 @@ class Checkpointer:
     Attributes:
         when_valid: a load calls it on all ranks once the state is validated, before any change. If
             it raises, the optimizer stays as it was.
-        adds_checksums: a caller that hashes the records itself switches it off.
+        is_for_checkpoints: Checkpoints sets it. That hashes the records itself, and knows that all
+            ranks save, however late one is.
     """
 
     def __init__(self, training: Training, on_load: Callable[[int | None], None]) -> None:
         self._training, self._on_load = training, on_load
         self._overwrite_warning: OverwriteWarning | None = None
         self.when_valid: Callable[[], None] | None = None
-        self.adds_checksums = True
+        self.is_for_checkpoints = False
 
     @property
     def _replica(self) -> Replica:
@@ -67,12 +71,13 @@ class Checkpointer:
             self._overwrite_warning = None
 
     def consolidate_state_dict(self, to: int) -> None:
-        replica = self._training.settle("consolidate_state_dict()")
-        self.expect_consolidation(to)
-        # Free the previous consolidated state before gathering the new one.
-        replica.saved.whole_state = None
-        replica.saved.whole_state = gather_parts(self._own_parts(), replica.replicas, to)
-        replica.saved.is_consolidated = True
+        with saving(), self._training.order.call(name := "consolidate_state_dict()"):
+            replica = self._training.settle(name)
+            self.expect_consolidation(to)
+            # Free the previous consolidated state before gathering the new one.
+            replica.saved.whole_state = None
+            replica.saved.whole_state = self.gathered_parts(to)
+            replica.saved.is_consolidated = True
 
     @contextmanager
     def whole_for_a_while(self, on_all: bool) -> Iterator[None]:
@@ -100,8 +105,9 @@ class Checkpointer:
     @on_own_device
     def gathered_parts(self, to: int) -> dict[str, Any] | None:
         """Collective. Gathers all replicas' state for this model partition on replica `to`."""
-        replica = self._training.settle("saving a checkpoint")
-        return gather_parts(self._own_parts(), replica.replicas, to)
+        with saving():
+            replicas = self._training.settle("saving a checkpoint").replicas
+            return while_all_live(replicas, partial(gather_parts, self._own_parts(), replicas, to))
 
     def expect_consolidation(self, to: int) -> None:
         size = self._replica.replicas.size
@@ -119,7 +125,8 @@ class Checkpointer:
         expect_describable(self._training.settle("saving a checkpoint"))
 
     def state_dict(self, inherited: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-        parts = self._parts_to_save()
+        with saving():
+            parts = self._parts_to_save()
         packed = inherited()
         indices = sorted(i for i in packed["state"] if isinstance(i, int))
         state: dict[int, Any] = {i: {KEY: torch.tensor(0, device="cpu")} for i in indices}
@@ -133,7 +140,8 @@ class Checkpointer:
                 self._training.follow_changes()
                 if whole := self._replica.saved.whole_state:
                     return {**whole}
-                if self._replica.replicas.size == 1 or self._replica.saved.is_consolidated:
+                is_safe = self._replica.replicas.size == 1 or self._replica.saved.is_consolidated
+                if is_safe or self.is_for_checkpoints:
                     return self._own_parts()
                 return guarded(self._own_parts(), self._meeting("save"))
             except PeerError as error:
@@ -234,7 +242,7 @@ class Checkpointer:
     def _restore(self, saved: SavedState | AdamWState, loaded: list[dict[str, Any]]) -> None:
         training = self._training
         self._replica.note_state_changed()
-        self._replica.repeats = 0
+        self._replica.repeats, self._replica.pauses = 0, Pauses()
         self.end_overwrite_warning()
         self._overwrite_warning = saved.restore()
         self._replica.edits.forget()
@@ -295,6 +303,6 @@ class Checkpointer:
         # The id is random, and so is stored only where newcomers' states are compared by it.
         origin = {"training": training.lineage.training} if self._replica.regrouped else {}
         parts = own_parts(self._replica, groups, means, untrained, {"settings": settings, **origin})
-        if self.adds_checksums:
+        if not self.is_for_checkpoints:
             add_checksums(parts, record_keys(parts))
         return parts

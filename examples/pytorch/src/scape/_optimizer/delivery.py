@@ -5,6 +5,8 @@ The script cannot repeat its edits after a run's last update. So one rule holds 
 flush(): a tensor that the script has written to since the last step stays as it is.
 """
 
+from contextlib import nullcontext
+
 import torch
 
 from .._comm.collectives import maximum_over
@@ -41,6 +43,13 @@ def deliver(training: Training, keeps_all: bool = False) -> None:
         return
     training.replica.expect_working()
     pending = [each for each in (training, *training.followers) if each.replica.in_flight]
+    if pending:
+        # Under Join, the ranks get here at different times.
+        with training.order.call("deliver()") if training.attendance is None else nullcontext():
+            _deliver(training, pending, keeps_all)
+
+
+def _deliver(training: Training, pending: list[Training], keeps_all: bool) -> None:
     for each in pending:
         expect_no_capture(training.device)
         each.replica.arrive()
@@ -54,7 +63,6 @@ def deliver(training: Training, keeps_all: bool = False) -> None:
         keep(kept)
         replica.deliver()
         replica.edits.after_delivery(kept)
-    if pending:
-        training.replica.end_call()
+    training.replica.end_call()
     for each in pending:
         each.replica.audit.expect_equal_hyperparameters()

@@ -52,6 +52,7 @@ from .._step.step import Request
 from .._step.worker import expect_no_capture
 from .._watch import local_clipping, loss_scale
 from .._watch.audit import PERIOD, Audit, listed
+from .._watch.call_order import CallOrder
 from .._watch.compiled_graphs import CompiledGraphs
 from .._watch.group_tracker import GroupTracker
 from .._watch.unseen_tensors import expect_unseen_equal
@@ -80,6 +81,7 @@ def on_own_device(method: Method) -> Method:
                 return method(self, *args, **kwargs)
             except PeerError as error:
                 training.replica.note_failure(error)
+                training.order.explain(error)
                 raise
 
     return cast(Method, guarded)
@@ -118,7 +120,7 @@ class Training:
         self._leader: Callable[[], Training | None] = lambda: None
         self.run_length: int | None = None
         self._announced: set[str] = set()
-        self.health, self.norm_reads = Health(), NormReads()
+        self.health, self.norm_reads, self.order = Health(), NormReads(), CallOrder(self)
         self.observers: list[Observer] = []
         self.attendance: Attendance | None = None
         self.hooks: BackwardHooks | None = None
@@ -525,6 +527,7 @@ class Training:
         if not self.may_begin_step():
             free_gradient(tensor)
             return None
+        (self.leader or self).order.note_step()
         self.replica.begin(self.settings(), self.max_norm())
         self.has_state = True
         return self.replica.queue

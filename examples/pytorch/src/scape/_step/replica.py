@@ -41,6 +41,7 @@ from .division import Pace, Shares
 from .gradient_queue import GradientQueue
 from .link_follower import LinkFollower
 from .local_optimizer import LocalOptimizer
+from .pauses import Pauses
 from .private_parts import PrivateParts
 from .schedule_watch import ScheduleWatch
 from .second_optimizer import SecondOptimizer
@@ -140,7 +141,7 @@ class Replica:
         self.replicas, self.parts, self.audit, self.groups = replicas, parts, audit, groups
         self.local, self.ranks_per_node = local, ranks_per_node
         self.status, self.calls, self.saved = Status.RUNNING, 0, SaveCache()
-        self.repeats = 0
+        self.repeats, self.pauses = 0, Pauses()
         self._failure = "scape: the optimizer was interrupted; call regroup() with a new group"
         private, tail, copies = groups
         self.step_parts = copies.parts if copies else parts
@@ -561,6 +562,7 @@ class Replica:
         # The engines' transfers begin together, and end one after the other.
         for key in "wait_ms", "total_wait_ms", "transfer_ms":
             report[key] = max(r[key] for r in reports)
+        self.pauses.add_to(report)
         received = sum(r["link_mbit_per_s"] * r["transfer_ms"] for r in reports)
         report["link_mbit_per_s"] = received and received / report["transfer_ms"]
         report["bytes"] += self.delay.delivered_bytes if self.delay else self.replicas.received

@@ -68,6 +68,7 @@ def take_step(
     for replica in replicas:
         replica.edits.after_step()
         replica.end_shares()
+        replica.pauses.note_step()
     replicas[0].end_call()
 
 

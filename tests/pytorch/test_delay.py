@@ -229,6 +229,11 @@ def refusals():
         optimizer.deliver()
 
 
+def own_threads():
+    """Leaves out those that all optimizers share."""
+    return {t for t in threading.enumerate() if t.name not in ("scape-wait", "scape-watch")}
+
+
 def replaced():
     """With a step in flight, and with the overlap also with half of the next on one rank."""
     model = mlp()
@@ -243,7 +248,7 @@ def replaced():
         gc.collect()
         # One of these threads may be starting another, which cannot be joined yet.
         end = time.monotonic() + 30
-        while {*threading.enumerate()} - threads and time.monotonic() < end:
+        while own_threads() - threads and time.monotonic() < end:
             time.sleep(0.01)
         assert replica() is None
     train(model, ours(model, DELAYED), 4)

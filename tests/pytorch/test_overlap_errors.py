@@ -109,7 +109,7 @@ def replaced():
     optimizer.report()
     group, started = optimizer._replica.groups.private.between, {*threading.enumerate()} - threads
     del optimizer
-    for thread in started:
+    for thread in (t for t in started if t.name != "scape-wait"):  # Those serve any optimizer.
         thread.join(30)
         assert not thread.is_alive()
     loss(model, 0).backward()

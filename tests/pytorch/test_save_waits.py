@@ -107,7 +107,7 @@ def test_a_slow_rank_causes_no_error_and_counts_as_a_wait(tmp_path):
             handler.emit = lambda _, name=name: (tmp_path / name).touch()
             logging.getLogger("scape").handlers = [handler]
         call(job)
-        report = job.train(step, step + 1).optimizer.report()
+        report = job.train(step, step + 2).optimizer.report()
         if dist.get_rank() == 0 and name != "deliver()":
             assert report["total_wait_ms"] - before >= report["wait_ms"] - 1 > 1e3 * pause
     job.checkpoints.wait()

@@ -24,11 +24,14 @@ class Pauses:
     """Gives each step of one optimizer the saves since the step before."""
 
     def __init__(self) -> None:
-        self._first = self._previous = self._last = _seconds
+        self._first = _seconds
+        self._totals = _seconds, _seconds, _seconds  # at the last three steps
 
     def note_step(self) -> None:
-        self._previous, self._last = self._last, _seconds
+        self._totals = *self._totals[1:], _seconds
 
-    def add_to(self, report: dict[str, float]) -> None:
-        report["wait_ms"] += 1e3 * (self._last - self._previous)
-        report["total_wait_ms"] += 1e3 * (self._last - self._first)
+    def add_to(self, report: dict[str, float], is_in_flight: bool) -> None:
+        """While the last step `is_in_flight`, a report describes the one before."""
+        before, total = self._totals[:2] if is_in_flight else self._totals[1:]
+        report["wait_ms"] += 1e3 * (total - before)
+        report["total_wait_ms"] += 1e3 * (total - self._first)

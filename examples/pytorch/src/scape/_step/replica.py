@@ -562,7 +562,7 @@ class Replica:
         # The engines' transfers begin together, and end one after the other.
         for key in "wait_ms", "total_wait_ms", "transfer_ms":
             report[key] = max(r[key] for r in reports)
-        self.pauses.add_to(report)
+        self.pauses.add_to(report, self.in_flight)
         received = sum(r["link_mbit_per_s"] * r["transfer_ms"] for r in reports)
         report["link_mbit_per_s"] = received and received / report["transfer_ms"]
         report["bytes"] += self.delay.delivered_bytes if self.delay else self.replicas.received

@@ -24,7 +24,7 @@ from typing import Literal, NamedTuple
 # Lowest first, by the name after "scape.". "" is the package's own __init__.py.
 LAYERS = (
     *("_version", "_cpu_check", "_core", "_torch", "_comm", "_model", "_engine", "_watch", "_step"),
-    *("_state", "_regroup", "_optimizer", "optimizer", "options", "amp", "_check", "check"),
+    *("_state", "_regroup", "_optimizer", "optimizer", "muon", "options", "amp", "_check", "check"),
     *("_frameworks", "_checkpoints", "checkpoints", "export", "_compare", "_launch", "run"),
     *("integrations", ""),
 )

@@ -129,6 +129,15 @@ def test_both_optimizers_match_ddp_when_everything_is_sent(launch):
         assert getattr(result.validation, method)[0][-1] == pytest.approx(validation[0], rel=1e-4)
 
 
+@pytest.mark.gloo_only("compare runs on CPUs by default")
+def test_sparse_muon_is_compared_with_dense_muon():
+    options = {**DENSE, "optimizer_class": scape.SparseMuon, "momentum": 0.5}
+    muon, adamw = compare(options=options, ranks=1), compare(options=DENSE, ranks=1)
+    assert "DDP + Muon" in muon.table()
+    assert muon.training.scape == [pytest.approx(muon.training.adamw[0], rel=1e-4)]
+    assert muon.training.adamw != [pytest.approx(adamw.training.adamw[0], rel=1e-4)]
+
+
 def compare_with_random_data(_):
     """The caller has a process group of its own here, and on a GPU has used it."""
     device, own = machine.device(), random.Random(0)

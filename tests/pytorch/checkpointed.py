@@ -31,7 +31,8 @@ class Job:
             fully_shard(self.model, mesh=type(mesh).from_group(within, machine.device().type))
             options["process_group"] = between
         options = {**SHORT, "model": self.model, **options}
-        self.optimizer = scape.SparseAdamW(self.model.groups(), 2e-3, **options)
+        kind = options.pop("optimizer_class", scape.SparseAdamW)
+        self.optimizer = kind(self.model.groups(), 2e-3, **options)
         self.schedule = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.95)
         self.noise, self.own = torch.Generator().manual_seed(dist.get_rank()), {"batches": 0}
         self.state = {

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Sparse, quantized optimizers that replace DDP and AdamW on slow links.
 
-`SparseAdamW` and `SparseAdamS` take the place of DistributedDataParallel and the optimizer:
+`SparseAdamW`, `SparseMuon` and `SparseAdamS` take the place of DistributedDataParallel and the optimizer:
 
     model = GPT(config)  # not wrapped
     opt = scape.SparseAdamW(model.parameters(), lr, betas, recipe="recommended", model=model)
@@ -23,6 +23,7 @@ from ._model.recipe import Recipe
 from ._state.migrations import LoadPlanner
 from .amp import GradScaler
 from .checkpoints import Checkpoints
+from .muon import SparseMuon
 from .optimizer import SparseAdamS, SparseAdamW
 from .options import Options
 
@@ -38,5 +39,6 @@ __all__ = [
     "Recipe",
     "SparseAdamS",
     "SparseAdamW",
+    "SparseMuon",
     "compare",
 ]

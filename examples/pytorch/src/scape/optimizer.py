@@ -16,7 +16,7 @@ from ._model.options import TORCH_FLAGS, not_given
 from ._model.parameters import hidden_gradients, local
 from ._model.plain_sharding import ByGroup, PlainSharding
 from ._model.rank_local import RankLocal
-from ._model.recipe import Recipe, describe, fit_to_groups, options_of
+from ._model.recipe import Recipe, describe, fit_to_groups, for_muon, options_of
 from ._model.selection import Entry, entries_of
 from ._optimizer import delivery
 from ._optimizer.averaging import add_second_optimizer
@@ -200,6 +200,7 @@ class SparseOptimizer(torch.optim.Optimizer):
 
     _rule: str  # names the C++ update rule
     _gradient_name = "grad"  # an integration may name its trainer's own buffer
+    _muon_defaults: dict[str, Any] | None = None  # SparseMuon adds these to the groups' defaults.
 
     def __init__(
         self,
@@ -260,6 +261,9 @@ class SparseOptimizer(torch.optim.Optimizer):
                 raise ValueError("scape: amsgrad and differentiable are not implemented")
             if maximize:
                 defaults["maximize"] = True
+            if self._muon_defaults is not None:
+                options = for_muon(options)
+                defaults.update(self._muon_defaults)
             super().__init__(params, defaults)
             options = fit_to_groups(options, self.param_groups)
         except (TypeError, ValueError) as error:

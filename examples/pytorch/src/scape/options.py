@@ -57,6 +57,13 @@ class Options(TypedDict, total=False):
     least_density: float
     densities: Iterable[float]
 
+    # These need `optimizer_class=scape.SparseMuon`.
+    momentum: float
+    nesterov: bool
+    ns_coefficients: tuple[float, float, float]
+    ns_steps: int
+    adjust_lr_fn: str | None
+
     # The integrations add these.
     optimizer_class: type[SparseOptimizer]
     total_steps: int | None

@@ -63,7 +63,9 @@ def compare(
         max_grad_norm: clips the norm of the mean gradient, for both optimizers.
         before_step: takes the step's number from 0, the model and the optimizer. It may freeze
             or unfreeze parameters, for example.
-        options: keyword arguments of `SparseAdamW`, which override `recipe="recommended"`.
+        options: keyword arguments of `SparseAdamW`, which override `recipe="recommended"`. With
+            `"optimizer_class": scape.SparseMuon` they are that one's, and Muon trains the hidden
+            matrices of the baseline too.
         seeds: the number of runs with each optimizer.
         ranks: the number of processes, each with its own copy of the model.
         evaluations: the number of evenly spaced steps at which the losses are recorded.
@@ -88,17 +90,17 @@ def compare(
         for seed in range(seeds):
             inputs: dict[int, str] = {}
             for method in METHODS:
-                line = (
-                    Progress(f"seed {seed + 1} of {seeds}, {method}", steps) if progress else None
-                )
+                name = job.baseline if method == "DDP" else method
+                line = Progress(f"seed {seed + 1} of {seeds}, {name}", steps) if progress else None
                 training, evaluated = _follow_run(processes, steps, inputs, line)
                 spans = zip([0, *ends], ends)
                 trained[method].append([_mean(training[a + 1 : b + 1]) for a, b in spans])
                 if validation is not None:
                     validated[method].append([_mean([evaluated[step]]) for step in (0, *ends)])
     return Comparison(
-        Curves(ends, trained["AdamW"], trained["scape"]),
-        Curves([0, *ends], validated["AdamW"], validated["scape"]) if validated else None,
+        Curves(ends, trained["DDP"], trained["scape"]),
+        Curves([0, *ends], validated["DDP"], validated["scape"]) if validated else None,
+        job.baseline,
     )
 
 

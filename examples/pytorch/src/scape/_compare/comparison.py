@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-_ADAMW = {"label": "DDP + AdamW", "color": "#475569", "marker": "s"}
+_DENSE = {"color": "#475569", "marker": "s"}
 _SCAPE = {"label": "scape", "color": "#2563eb", "marker": "o"}
 
 
@@ -58,10 +58,12 @@ class Comparison:
     Attributes:
         training: the mean loss of the batches since the previous point.
         validation: the mean loss of the validation batches, or None if there were none.
+        baseline: the dense optimizer, "AdamW" or "Muon". The curves' `adamw` has its losses.
     """
 
     training: Curves
     validation: Curves | None = None
+    baseline: str = "AdamW"
 
     @property
     def gap(self) -> float:
@@ -77,7 +79,7 @@ class Comparison:
         name, curves = self._decisive()
         columns = [
             ["step", *map(str, curves.steps)],
-            [f"{name} loss, {_ADAMW['label']}", *_cells(curves.adamw, "#.4g")],
+            [f"{name} loss, DDP + {self.baseline}", *_cells(curves.adamw, "#.4g")],
             [_SCAPE["label"], *_cells(curves.scape, "#.4g")],
             ["gap", *_cells(curves.gaps(), "+.2%")],
         ]
@@ -102,16 +104,16 @@ class Comparison:
 
         losses = {"training": self.training, "validation": self.validation}
         panels = {name: curves for name, curves in losses.items() if curves is not None}
-        count = len(panels) + 1
+        count, dense = len(panels) + 1, {"label": f"DDP + {self.baseline}", **_DENSE}
         # A notebook displays only figures from pyplot, which keeps them until they are closed.
         figure, cells = pyplot.subplots(1, count, figsize=(3.3 * count, 3), layout="constrained")
         pyplot.close(figure)
         for axes, (name, curves) in zip(cells, panels.items()):
-            _draw(axes, f"{name} loss", curves.steps, curves.adamw, _ADAMW)
+            _draw(axes, f"{name} loss", curves.steps, curves.adamw, dense)
             _draw(axes, f"{name} loss", curves.steps, curves.scape, _SCAPE)
         cells[0].legend(frameon=False)
         name, curves = self._decisive()
-        cells[-1].axhline(0, color=_ADAMW["color"], linewidth=1)
+        cells[-1].axhline(0, color=_DENSE["color"], linewidth=1)
         _draw(cells[-1], f"gap in {name} loss, %", curves.steps, 100 * curves.gaps(), _SCAPE)
         if path is not None:
             figure.savefig(path)

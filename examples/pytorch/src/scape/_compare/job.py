@@ -9,8 +9,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from ..muon import SparseMuon
+from ..optimizer import SparseAdamW, SparseOptimizer
+
 # scape trains first, so that an invalid option is refused before any time is spent.
-METHODS = "scape", "AdamW"
+METHODS = "scape", "DDP"
 
 
 @dataclass(frozen=True)
@@ -49,8 +52,22 @@ class Job:
             raise TypeError(f"scape: options is a {type(self.options).__name__}, expected a dict")
         if "max_grad_norm" in self.options:
             raise TypeError("scape: pass max_grad_norm beside options, so that AdamW clips too")
+        if self.optimizer_class not in (SparseAdamW, SparseMuon):
+            raise TypeError(
+                f"scape: optimizer_class is {self.optimizer_class!r}, expected scape.SparseAdamW "
+                "or scape.SparseMuon"
+            )
         if self.validation is not None:
             _check_validation(self.validation)
+
+    @property
+    def optimizer_class(self) -> type[SparseOptimizer]:
+        kind: type[SparseOptimizer] = self.options.get("optimizer_class", SparseAdamW)
+        return kind
+
+    @property
+    def baseline(self) -> str:
+        return "Muon" if self.optimizer_class is SparseMuon else "AdamW"
 
     def evaluated_steps(self) -> list[int]:
         """Returns the numbers of finished steps at which the losses are recorded, apart from 0."""

@@ -14,7 +14,6 @@ from torch import nn
 from .._comm.communicator import digest, is_dense
 from .._comm.hashes import hashes_of
 from .._comm.transport import HOST
-from ..optimizer import SparseAdamW
 from . import dense
 from .batches import endless, moved, tensors_in
 from .job import Job
@@ -48,7 +47,7 @@ def train(job: Job, method: str, seed: int) -> Iterator[Record]:
         _seed_generators("loss", seed, step, dist.get_rank())
         loss = _loss_of(job, model, batches[dist.get_rank()])
         loss.backward()
-        if method == "AdamW":
+        if method == "DDP":
             dense.synchronize(model, optimizer, job.max_grad_norm)
         optimizer.step()
         optimizer.zero_grad()
@@ -79,10 +78,13 @@ def _optimizer_of(job: Job, method: str, model: nn.Module) -> torch.optim.Optimi
     adamw = _expect(job.optimizer(model), torch.optim.AdamW, "optimizer(model)")
     if not {p for group in adamw.param_groups for p in group["params"]} <= {*model.parameters()}:
         raise ValueError("scape: optimizer(model) has parameters that are not of its argument")
-    if method == "AdamW":
-        return adamw
     options = {"recipe": "recommended", "max_grad_norm": job.max_grad_norm, **job.options}
-    return SparseAdamW.from_optimizer(adamw, model=model, **options)
+    options.pop("optimizer_class", None)
+    if method == "scape":
+        return job.optimizer_class.from_optimizer(adamw, model=model, **options)
+    if job.baseline == "Muon":
+        adamw.register_step_pre_hook(dense.DenseMuon(model, options))
+    return adamw
 
 
 def _loss_of(job: Job, model: nn.Module, batch: Any) -> torch.Tensor:

@@ -58,6 +58,7 @@ class Span(NamedTuple):
     sparse: bool  # If false, every step sends the whole tensor.
     density: float
     matrices: Matrices = Matrices()  # How damping views the whole tensor as matrices.
+    takes_updates: bool = False
 
 
 class Engine:
@@ -251,8 +252,8 @@ class Engine:
         group.allocate_extra = comm.allocate_extra
         return make_optimizer(
             tensors=[
-                Tensor(name, length, sparse, None if density == shared else density, *matrices)
-                for name, length, sparse, density, matrices in self.spans
+                Tensor(name, n, sparse, None if density == shared else density, *matrices, updates)
+                for name, n, sparse, density, matrices, updates in self.spans
             ],
             group=group,
             cuda=comm.memory.is_cuda,

@@ -53,7 +53,8 @@ def sort_into_sets(
     for p in parameters:
         parameter_sets.setdefault((p.tensor.dtype, p.split_ranks(), p.tied), []).append(p)
     # By default, tensors whose length is not a multiple of 64 go last, so the others stay aligned.
-    places = {p: int(p.length % 64 != 0) for p in parameters}
+    # Muon's matrices go first, so that only one quantization block has both updates and gradients.
+    places = {p: int(p.length % 64 != 0) - 2 * p.takes_updates for p in parameters}
     places |= {p: k for k, p in enumerate(order or ())}
     return [sorted(each, key=places.__getitem__) for each in parameter_sets.values()]
 
@@ -99,7 +100,7 @@ class ParameterSet:
             meshes: the ranks of each model-parallel group that this rank is in. If a group does
                 not split these parameters, its ranks hold copies of them.
         """
-        self.parameters, self._own_divisor, self._divisor = parameters, divisor, divisor
+        self.parameters, self.own_divisor, self._divisor = parameters, divisor, divisor
         self._shares: list[int] = []
         self._has_divided = False  # Whether the engine's divisor may differ from its initial 1.
         self.split, self.tied = parameters[0].split_ranks(), parameters[0].tied
@@ -171,7 +172,10 @@ class ParameterSet:
         for p, length, found in zip(self.parameters, self._lengths, self._matrices):
             group = groups[p.group]
             matrices = found if group.damping and not p.is_constrained else Matrices()
-            spans.append(Span(p.saved_name, length, p.tensor.dim() > 1, group.density, matrices))
+            is_sparse = p.tensor.dim() > 1
+            spans.append(
+                Span(p.saved_name, length, is_sparse, group.density, matrices, p.takes_updates)
+            )
         return spans
 
     def has_other_densities(self, groups: Sequence[Settings]) -> bool:
@@ -182,6 +186,9 @@ class ParameterSet:
             or (groups[p.group].damping > p.is_constrained) * found.columns != span.matrices.columns
             for p, span, found in zip(self.parameters, self.engine.spans, self._matrices)
         )
+
+    def updated(self) -> list[int]:
+        return [i for i, p in enumerate(self.parameters) if p.takes_updates]
 
     def constrained(self) -> list[int]:
         return [i for i, p in enumerate(self.parameters) if p.is_constrained]
@@ -203,7 +210,7 @@ class ParameterSet:
     def set_shares(self, shares: list[int], divisor: float) -> None:
         """Sets the next step's shares of the ranks of `comm`, where an empty list means equal ones,
         and a further divisor of its gradients."""
-        self._shares, self._divisor = shares, self._own_divisor * divisor
+        self._shares, self._divisor = shares, self.own_divisor * divisor
 
     def begin(
         self, max_norm: float, scale: torch.Tensor | None, overflow: torch.Tensor | None
@@ -233,6 +240,15 @@ class ParameterSet:
         self.gradients, used = self.table.gradients()
         return used
 
+    def take_gradient(self, i: int) -> torch.Tensor:
+        """Removes a gradient that collect() has found, and returns it; empty if there is none."""
+        gradient, self.gradients[i] = self.gradients[i], self.gradients[i].new_empty(0)
+        return gradient
+
+    def give_update(self, i: int, update: torch.Tensor) -> None:
+        """Puts a copy of `update` in the place of the gradient of a parameter that takes those."""
+        self.gradients[i] = self.table.copy(i, update, self.table.dtype)
+
     def set_arguments(
         self, groups: Sequence[Settings], scale: torch.Tensor | None, overflow: torch.Tensor | None
     ) -> None:
@@ -247,7 +263,8 @@ class ParameterSet:
         elif not engine.buckets:
             if self._divisor != 1 or self._has_divided or overflow is not None:
                 self._set_divisor(None, overflow)
-            if scale is not None and (scaled := _distinct(self.gradients)):
+            given = (g for p, g in zip(self.parameters, self.gradients) if not p.takes_updates)
+            if scale is not None and (scaled := _distinct(given)):
                 internals.foreach_div_(scaled, scale.reshape(()))
         rows = [array("f", group[:5]).tobytes() for group in groups]
         data = bytearray().join([rows[p.group] for p in self.parameters])

@@ -101,7 +101,7 @@ class ModelInventory:
 
 def _declared_kind(p: Parameter) -> str:
     parts = p.describe().removeprefix(describe(p.tensor))
-    return _kind(p.tensor) + parts + ("" if p.tied is None else ", tied")
+    return _kind(p.tensor) + parts + ", tied" * (p.tied is not None) + ", Muon" * p.takes_updates
 
 
 def _kind(tensor: torch.Tensor) -> str:

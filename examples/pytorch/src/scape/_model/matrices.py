@@ -32,6 +32,7 @@ class Layer(Enum):
     CONVOLUTION = auto()
     TRANSPOSED_CONVOLUTION = auto()
     UNDAMPED = auto()
+    HIDDEN = auto()  # Muon trains it, so the engine gets updates in place of its gradients.
 
 
 class Matrices(NamedTuple):
@@ -100,7 +101,7 @@ def matrices_of(like: torch.Tensor, layer: Layer) -> Matrices:
     """Returns the matrix shape that damping uses for `like`, a tensor without gaps in memory. A row
     is the tensor's innermost dimension, or one filter of a convolution."""
     dims = sorted((d for d in range(like.dim()) if like.shape[d] > 1), key=like.stride)
-    if len(dims) < 2 or like.numel() == 0 or layer is Layer.UNDAMPED:
+    if len(dims) < 2 or like.numel() == 0 or layer in (Layer.UNDAMPED, Layer.HIDDEN):
         return Matrices()
     if _is_convolution(like, layer):
         transposed = layer is Layer.TRANSPOSED_CONVOLUTION and dims[-1] == 0

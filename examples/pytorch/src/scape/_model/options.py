@@ -109,13 +109,14 @@ class Options(EngineOptions):
     gradient_name: str = field(compare=False)
     recipe: str | None
     choices: Choices = field(compare=False)
+    has_muon: bool  # Whether Muon trains the hidden matrices.
 
     @staticmethod
     def of(arguments: Mapping[str, Any], rule: str, gradient_name: str) -> Options:
         """Validates the optimizer's constructor `arguments`, and converts them to Options. Raises
         TypeError or ValueError, on this rank only."""
         given = {k: v.value if isinstance(v, NotGiven) else v for k, v in arguments.items()}
-        given.update(rule=rule, gradient_name=gradient_name, choices=Choices())
+        given.update(rule=rule, gradient_name=gradient_name, choices=Choices(), has_muon=False)
         if isinstance(arguments["ranks_per_node"], NotGiven):
             given["ranks_per_node"] = None
         given["damping"] = whole_number("damping", given["damping"], 0, MOST_DIRECTIONS)
@@ -161,7 +162,7 @@ class Options(EngineOptions):
 
 
 # These fields of Options are not arguments of the optimizer's constructor.
-_DERIVED = "rule", "beta1", "beta2", "epsilon", "gradient_name", "choices"
+_DERIVED = "rule", "beta1", "beta2", "epsilon", "gradient_name", "choices", "has_muon"
 # The optimizers accept these keywords of torch.optim.AdamW, so that a script can keep its call.
 TORCH_FLAGS = "maximize", "amsgrad", "differentiable", "foreach", "fused", "capturable"
 # Arguments of the optimizer that a parameter group cannot have for itself.

@@ -40,6 +40,11 @@ class Parameter:
     form: torch.Tensor | None = None  # what packed() was when the state began, if that counts
     layer: Layer = Layer.UNKNOWN
     is_constrained: bool = False  # The script keeps masking or clamping it, so it is not damped.
+    muon_shape: tuple[int, ...] = ()  # If this rank's Muon trains it, see hidden.matrix_shape().
+
+    @property
+    def takes_updates(self) -> bool:
+        return self.layer is Layer.HIDDEN
 
     @property
     def length(self) -> int:

@@ -93,6 +93,16 @@ def options_of(arguments: Mapping[str, Any], rule: str, gradient_name: str) -> O
     return replace(options, choices=choices)
 
 
+def for_muon(options: Options) -> Options:
+    """Returns SparseMuon's options. Raises ValueError for those that it cannot have."""
+    if options.buckets != 0:
+        raise ValueError(
+            "SparseMuon needs all gradients before it sends any, so it cannot have "
+            "overlap_backward, buckets, a bfloat16 residual, or a trainer's own gradient buffers"
+        )
+    return replace(options, has_muon=True)
+
+
 def fit_to_groups(options: Options, groups: Sequence[Mapping[str, Any]]) -> Options:
     """Leaves off the parts that the parameter groups have no use for."""
     if options.recipe is None:

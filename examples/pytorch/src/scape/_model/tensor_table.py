@@ -105,7 +105,7 @@ class TensorTable:
             mark_shared(self.parameters, ())
             self._addresses = addresses
         return [
-            tensor if fits and not p.shared else self._copy(i, tensor, self.dtype)
+            tensor if fits and not p.shared else self.copy(i, tensor, self.dtype)
             for i, (p, tensor, fits) in enumerate(zip(self.parameters, tensors, fitting))
         ]
 
@@ -119,7 +119,7 @@ class TensorTable:
             self._expect_weight(i, tensor)
         except RuntimeError:
             return None
-        return self._copy(i, tensor, self.dtype)
+        return self.copy(i, tensor, self.dtype)
 
     def write_back(self, weights: list[torch.Tensor], after_step: bool) -> None:
         """Copies the result of weights() back to the model where needed. With `after_step`, memory
@@ -168,7 +168,7 @@ class TensorTable:
             if self._fits(self._gradient_forms[i], dense):
                 return dense
             kept = dense.dtype in self._gradient_types
-            return self._copy(i, dense, dense.dtype if kept else self.dtype)
+            return self.copy(i, dense, dense.dtype if kept else self.dtype)
 
     def copied_bytes(self) -> int:
         """Returns the size of the weights that weights() copies."""
@@ -220,5 +220,6 @@ class TensorTable:
                 "float32, bfloat16 or float16"
             )
 
-    def _copy(self, i: int, tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    def copy(self, i: int, tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        """Returns a copy of `tensor` with the memory order of parameter `i`."""
         return torch.empty_like(self.packed[i], dtype=dtype, device=self.device).copy_(tensor)

@@ -31,6 +31,7 @@ from .._comm.transport import HOST, carrier, expect_backend
 from .._engine.engine import expect_kernels, first_delayed_step
 from .._model import recipe
 from .._model.groups import Settings, expect_implemented, settings_of, unsupported
+from .._model.hidden import mark_hidden
 from .._model.inventory import ModelInventory
 from .._model.matrices import Layer, suspected_transposed_models
 from .._model.options import Options
@@ -265,6 +266,10 @@ class Training:
             )
         local_clipping.install()
         self.announce_recipe()
+        if options.has_muon:
+            others = [p.name for p in inventory.synced if p.tensor.dim() > 1 and not p.muon_shape]
+            count, rest = len(self.replica.muon.hidden), f" and {listed(others)}" * bool(others)
+            self.announce(f"Muon trains {count} matrices, and AdamW the vectors{rest}")
         self.watch_graphs()
         self.optimizer.state.clear()
         self.attach(has_state=False)
@@ -323,6 +328,8 @@ class Training:
             inventory = ModelInventory(groups, self.rank_local, group, declared, elsewhere, chosen)
             for p in inventory.entries:
                 p.gradient_name = options.gradient_name
+            if options.has_muon:
+                mark_hidden(inventory.synced, inventory.local, groups, self.rank_local.model)
             names = [p.name for p in inventory.local]
             if names and not recipe.can_do_without(options, "delay"):
                 raise ValueError(
@@ -444,6 +451,7 @@ class Training:
                     state[p.tensor] = new_entry()
                     replica.settle(f"removing the entry of '{p.name}' from opt.state")
                     parameter_set.forget(i)
+                    replica.muon.momenta.pop(p.name, None)
                     self.resets += 1
                     replica.note_state_changed()
         for p in replica.local.parameters:
@@ -589,6 +597,8 @@ class Training:
             local_clipping.expect_unclipped(self._averaged_tensors())
         settings = [group._replace(lr=group.lr * lr_scale) for group in self.settings()]
         self._check_groups()
+        if self.options.has_muon:
+            self.replica.muon.follow(self.optimizer.param_groups)
         self._warn_of_early_delay()
         if (leader := self.leader) is not None and leader.replica.delays() != self.replica.delays():
             raise RuntimeError(

@@ -49,6 +49,10 @@ def move_replica(
             set_notes.restore(to)
     if new is not None:
         new.calls = claim.calls
+        if new.muon.hidden:
+            received += new.muon.adopt(comm, {} if old is None else old.muon.momenta)
+    elif old is not None and old.muon.hidden:
+        old.muon.lend(comm)
     return sorted(lost), received
 
 

@@ -29,6 +29,11 @@ def carry_over(old: Replica, new: Replica) -> None:
     local_states = {p.tensor: state for p, state in old.local.state.items()}
     for p in new.local.parameters:
         new.local.load(p, local_states.get(p.tensor, {}))
+    if new.muon.hidden:
+        # Without a model, a parameter's name follows its place in the groups.
+        names, kept = {p.tensor: p.name for p in new.muon.hidden}, old.muon.momenta
+        pairs = ((names.get(p.tensor), kept.get(p.name)) for p in old.muon.hidden)
+        new.muon.adopt(new.replicas, {n: m for n, m in pairs if n and m is not None})
     new.calls, new.repeats, new.change = old.calls, old.repeats, old.change
     restore_delay(new, delay_notes(old))
 

@@ -12,6 +12,7 @@ first parameter's entry holds everything and the others a 0:
                "<global rank>-notes": compressed JSON; see own_parts(),
                "<global rank>-local": its rank-local tensors, if any; see local.py,
                "<global rank>-deferred": frozen matrices' updates, if any; see saved_turns.py,
+               "<global rank>-momenta": its momenta of Muon, if any; see momenta.py,
                "<global rank>-failed": one byte, only after a failed step; see failed.py,
                "<global rank>-replica-...": one byte; see replica_keys.py}}
 
@@ -36,6 +37,7 @@ from .._step.replica import Replica
 from .geometry import layout_of
 from .in_flight import delay_notes
 from .local import LocalState, expect_packable, pack
+from .momenta import MOMENTA, pack_momenta
 from .record import Record, checksums_of
 from .replica_keys import all_replicas, replicas_in, this_replica
 from .reshard import in_rounds
@@ -121,6 +123,7 @@ def own_parts(
                 "steps": parameter_set.engine.steps.tolist(),
                 "withheld": sorted(parameter_set.withheld),
                 **({"constrained": found} if (found := parameter_set.constrained()) else {}),
+                **({"updated": found} if (found := parameter_set.updated()) else {}),
                 **turn_notes(parameter_set.turns),
             }
             for parameter_set in replica.parameter_sets
@@ -137,6 +140,10 @@ def own_parts(
     parts: Parts = {"ranks": torch.tensor(replica.replicas.size, device="cpu")}
     for b, record in enumerate(_own_records(replica, means)):
         parts[record_key(rank, b)] = record
+    # Like the mean residual, the momenta of one node do not grow with the replicas.
+    if replica.muon.momenta and (means is None or replica.replicas.rank < replica.ranks_per_node):
+        parts[f"{rank}{MOMENTA}"], described = pack_momenta(replica.muon.momenta)
+        notes.update(described)
     packed = bytearray(zlib.compress(json.dumps(notes).encode()))
     parts[f"{rank}-notes"] = torch.frombuffer(packed, dtype=torch.uint8).clone()
     for key in [own_key.key, *([f"{rank}{FAILED}"] if replica.interrupted else [])]:

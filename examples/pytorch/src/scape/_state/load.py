@@ -20,6 +20,7 @@ from .format import Notes, Parts, rank_of, record_key
 from .geometry import layout_of
 from .in_flight import restore_delay
 from .local import LocalState, OverwriteWarning
+from .momenta import MOMENTA, mean_momenta
 from .names import ADVICE, match_sets
 from .record import Record
 from .replica_keys import all_replicas, replicas_in, this_replica
@@ -66,10 +67,14 @@ class SavedState:
         self._records: dict[tuple[int, int], Record] = {}  # by saved rank and saved set
         names = [*map(self._names_in, saved_sets)]
         self._matches = match_sets(names, [each.parameters for each in self._sets])
+        self._check_updated()
         self.step: int = sum(self._reached) if self._reached else self._open(self._index, 0).calls
         self._fitting = [*map(self._fits, sets)]
         self._summaries = [self._summarize(match.parameter_set) for match in self._matches]
         self._read: list[Validated] = []
+        ranks = (r for r in self._share() if r in self._keys and replica.muon.hidden)
+        entries = ((parts.get(f"{self._keys[r]}{MOMENTA}"), self._notes_of(r)) for r in ranks)
+        self._momenta = mean_momenta(entries)
 
     def read(self) -> None:
         """Collective. Reads and verifies the records, and reshards them if necessary. An error may
@@ -115,6 +120,8 @@ class SavedState:
             withheld = set(notes["withheld"] if engine.weight_residual_kept else ())
             parameter_set.withheld = {i for i, j in enumerate(match.indices) if j in withheld}
         self._restore_turns()
+        if self._replica.muon.hidden:
+            self._replica.muon.adopt(self._replica.replicas, self._momenta)
         self._replica.calls = self.step
         self._replica.repeats = int(self._notes.get("repeats", 0))
         self._replica.schedule.restore(self._notes)
@@ -299,6 +306,17 @@ class SavedState:
     def _check_restarted(self, parameters: list[Parameter]) -> None:
         """Collective. Audits the rank-local parameters that the state does not have."""
         self._replica.audit.check_rank_local(parameters)
+
+    def _check_updated(self) -> None:
+        for each, (saved_set, indices) in zip(self._sets, self._matches):
+            updated = set(self._notes["buckets"][saved_set].get("updated", ()))
+            for p, j in zip(each.parameters, indices):
+                if j is not None and (j in updated) != p.takes_updates:
+                    was, now = ("Muon", "AdamW") if j in updated else ("AdamW", "Muon")
+                    raise ValueError(
+                        f"parameter '{p.name}' was saved under {was} and is under {now} now; make "
+                        "the optimizer as it was saved, or go on with the weights and a new one"
+                    )
 
     def _check_notes(self) -> None:
         saved = self._notes["buckets"]

@@ -41,6 +41,7 @@ from .division import Pace, Shares
 from .gradient_queue import GradientQueue
 from .link_follower import LinkFollower
 from .local_optimizer import LocalOptimizer
+from .muon import LocalMuon
 from .pauses import Pauses
 from .private_parts import PrivateParts
 from .schedule_watch import ScheduleWatch
@@ -169,6 +170,7 @@ class Replica:
             for members in sort_into_sets(parameters, order)
         ]
         self.synced: list[Parameter] = [p for each in self.parameter_sets for p in each.parameters]
+        self.muon = LocalMuon(self.parameter_sets, replicas, self.within)
         self.pace: Pace = Pace(device)
         self.link = LinkFollower(options) if options.least_density else None
         self.schedule: ScheduleWatch = ScheduleWatch()
@@ -590,7 +592,7 @@ class Replica:
         self._settle_for_statistics()
         parts = [parameter_set.memory() for parameter_set in self.parameter_sets]
         total = {key: sum(part[key] for part in parts) for key in parts[0]}
-        total["shard"] += self.local.nbytes()
+        total["shard"] += self.local.nbytes() + self.muon.nbytes()
         return total
 
     def start_maximum(self, values: torch.Tensor, defer: bool = False) -> None:

@@ -168,6 +168,11 @@ class _Step:
         for engine in self.engines:
             engine.set_max_norm(self.max_norm)
 
+    def orthogonalize(self) -> None:
+        """Replaces the gradients of Muon's matrices with this rank's updates."""
+        if not self.flush:
+            self.replica.muon.replace_gradients(self.max_norm, self._scale, self._division)
+
     def average_dense(self) -> None:
         """Averages the gradients of second optimizers, if they count for the norm or the skip."""
         needed = self.max_norm > 0 or self._scale is not None
@@ -269,6 +274,7 @@ class _Step:
         replica = self.replica
         if self._squares:
             self._step_dense()
+        replica.muon.end_step(self.engines[0].nonfinite)
         for parameter_set, held in zip(self._sets, self._held):
             parameter_set.update(held(), wait_for_masks=not replica.overlap_masks)
         if replica.delay is not None:
@@ -293,6 +299,7 @@ class _Step:
 
     def release(self) -> None:
         """Releases the model's tensors at the end of a delayed step()."""
+        self.replica.muon.end_step(self._overflow)
         for parameter_set in self._sets:
             parameter_set.release_tensors()
 
@@ -505,7 +512,14 @@ def _run_tail(steps: Sequence[_Step]) -> None:
 
 
 UNDELAYED = (
-    _each(_Step.collect, _Step.average_dense, _Step.start_agreement, _Step.check, _Step.receive),
+    _each(
+        _Step.collect,
+        _Step.orthogonalize,
+        _Step.average_dense,
+        _Step.start_agreement,
+        _Step.check,
+        _Step.receive,
+    ),
     _choose_density,
     _each(_Step.count_call),
     _share_skip_flag,
@@ -514,7 +528,7 @@ UNDELAYED = (
     _each(_Step.update),
 )
 DELAYED = (
-    _each(_Step.collect, _Step.start_agreement, _Step.check),
+    _each(_Step.collect, _Step.orthogonalize, _Step.start_agreement, _Step.check),
     _choose_density,
     _each(_Step.count_call),
     _start_tail,

@@ -32,7 +32,7 @@ class Conversion:
     `total_steps` is the number of optimizer steps in the run. With `damping=0`, the sparsity
     warm-up defaults to three quarters of it.
 
-    `optimizer_class` is scape.SparseAdamW or scape.SparseAdamS.
+    `optimizer_class` is scape.SparseAdamW, SparseAdamS or SparseMuon, which brings more options.
 
     `consolidate_checkpoints` says whether the framework's file holds the state of all ranks.
     """
@@ -54,7 +54,7 @@ class Conversion:
             raise ValueError(
                 f"scape: total_steps is {self._total_steps!r}, expected a positive integer"
             )
-        known = [name for name in keyword_arguments() if name != "model"]
+        known = [name for name in keyword_arguments(self._class) if name != "model"]
         for name in self._options:
             if name not in known:
                 raise TypeError(
@@ -95,8 +95,8 @@ class Conversion:
         if not isinstance(optimizer, torch.optim.AdamW):
             raise TypeError(
                 f"scape: the optimizer is {type(optimizer).__name__}, expected torch.optim.AdamW, "
-                "scape.SparseAdamW or scape.SparseAdamS; without DDP nothing would average its "
-                "gradients"
+                "scape.SparseAdamW, SparseMuon or SparseAdamS; without DDP nothing would average "
+                "its gradients"
             )
         options = {"rank_local": self.rank_local, **defaults, **self._options}
         dense = options.get("density") == 1 and all(

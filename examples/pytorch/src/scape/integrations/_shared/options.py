@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..._frameworks import TORCH_FLAGS, Preset
+from ...muon import SparseMuon, muon_defaults
 from ...optimizer import SparseAdamW, SparseOptimizer
 
 
@@ -19,7 +20,8 @@ def pop_optimizer_class(options: dict[str, Any]) -> type[SparseOptimizer]:
     kind = options.pop("optimizer_class", SparseAdamW)
     if not (isinstance(kind, type) and issubclass(kind, SparseOptimizer)):
         raise TypeError(
-            f"scape: optimizer_class is {kind!r}, expected scape.SparseAdamW or scape.SparseAdamS"
+            f"scape: optimizer_class is {kind!r}, expected scape.SparseAdamW, SparseMuon or "
+            "SparseAdamS"
         )
     return kind
 
@@ -54,7 +56,8 @@ def set_undamped_warm_up(options: dict[str, Any], steps: int | None) -> None:
     options["recipe"] = (options.get("recipe") or Preset(None, {}))._replace(undamped_steps=steps)
 
 
-def keyword_arguments() -> list[str]:
-    """Returns SparseOptimizer's keyword-only argument names, except those that AdamW also has."""
+def keyword_arguments(kind: type[SparseOptimizer]) -> list[str]:
+    """Returns an optimizer's keyword-only argument names, except those that AdamW also has."""
     arguments = inspect.signature(SparseOptimizer.__init__).parameters.values()
-    return [a.name for a in arguments if a.kind is a.KEYWORD_ONLY and a.name not in TORCH_FLAGS]
+    names = [a.name for a in arguments if a.kind is a.KEYWORD_ONLY and a.name not in TORCH_FLAGS]
+    return [*names, *muon_defaults()] if issubclass(kind, SparseMuon) else names

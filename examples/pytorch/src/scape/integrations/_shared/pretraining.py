@@ -56,7 +56,7 @@ class Options:
                 "the step in flight; to switch back, restart without delay and save then"
             )
         refused = [*_FROM_THE_FRAMEWORK, *([] if with_nodes else ["ranks_per_node"])]
-        known = [name for name in keyword_arguments() if name not in refused]
+        known = [name for name in keyword_arguments(self.optimizer_class) if name not in refused]
         for name in self.arguments:
             if name not in known:
                 raise TypeError(

@@ -25,8 +25,8 @@ from typing import Literal, NamedTuple
 LAYERS = (
     *("_version", "_cpu_check", "_core", "_torch", "_comm", "_model", "_engine", "_watch", "_step"),
     *("_state", "_regroup", "_optimizer", "optimizer", "muon", "options", "amp", "_check", "check"),
-    *("_frameworks", "_checkpoints", "checkpoints", "export", "_compare", "_launch", "run"),
-    *("integrations", ""),
+    *("_frameworks", "_checkpoints", "checkpoints", "_framework_checkpoints", "export"),
+    *("_compare", "_launch", "run", "integrations", ""),
 )
 # Integrations that may import another.
 BUILT_ON = (("trainer", "accelerate"), ("torchtitan", "torchft"))
@@ -37,7 +37,11 @@ NOT_TORCH = {
     "scape": "_asdict _fields _replace _getframe",
     "scape._check.watchdog": "_exit",
     "scape.checkpoints": "_exit",
-    "scape.integrations.accelerate": "_dataloaders _models _save_model_state_pre_hook _schedulers",
+    "scape.integrations._shared.lightning_checkpoints": "_broadcast_sigterm_tensor _log_model "
+    "_checkpoint_connector _monitor_candidates _original_handlers _save_last_checkpoint "
+    "_signal_connector",
+    "scape.integrations._shared.loaded_weights": "_keys_to_ignore_on_save",
+    "scape.integrations.accelerate": "_custom_objects _dataloaders _models _schedulers",
     "scape.integrations.lightning": "_num_ready_batches_reached _skip_backward "
     "_batches_that_stepped _logger_connector",
     "scape.integrations.megatron": "_filter_and_reorder_param_groups _get_param_groups "
@@ -46,7 +50,8 @@ NOT_TORCH = {
     "_initialize_optim _non_pp_forward_backward_microbatch",
     "scape.integrations.trainer": "_finalize_training _get_output_dir _load_best_model "
     "_load_optimizer_and_scheduler _maybe_log_save_evaluate _save_checkpoint "
-    "_save_optimizer_and_scheduler",
+    "_save_optimizer_and_scheduler _get_num_items_in_batch _issue_warnings_after_load "
+    "_load_from_checkpoint _run_epoch _save",
 }
 # scape's own attributes on objects of torch's begin with _scape.
 PRIVATE = re.compile(r"_(?!scape_)[a-zA-Z]\w*")
@@ -72,6 +77,7 @@ MAY_LOAD = {
     "scape._state.rank_files": [WEIGHTS_ONLY],
     "scape._state.stored": ["pickle.Unpickler"],  # with a list of the classes that it accepts
     "scape.integrations._shared.untrained_models": [WEIGHTS_ONLY],
+    "scape.integrations._shared.lightning_checkpoints": ["torch.load"],  # as the script tells fit()
     "scape.integrations.trainer": [WEIGHTS_ONLY],
     # The caller's functions go to its own child processes, through a folder that only it can open.
     "scape._compare.processes": ["cloudpickle", "cloudpickle.dumps"],
@@ -105,7 +111,7 @@ def import_fault(module: str, target: str) -> str | None:
     if (
         ours == "integrations"
         and theirs.startswith("_")
-        and theirs not in ("_frameworks", "_torch")
+        and theirs not in ("_frameworks", "_framework_checkpoints", "_torch")
     ):
         return "which is private; ask through _frameworks"
     if ours == theirs == "integrations":

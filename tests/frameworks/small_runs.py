@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Four steps of a small regression under each framework, with a checkpoint after every two."""
 
+from unittest.mock import patch
+
 import lightning
 import machine
 import torch
@@ -73,7 +75,8 @@ def with_accelerate(folder, options, resume=None, keep=None, **changes):
         optimizer.zero_grad()
         if (step + 1) % SAVED == 0:
             accelerator.save_state()
-    dist.barrier()
+    with patch.object(dist, "destroy_process_group"):
+        accelerator.end_training()
     return w.flat(model.parameters())
 
 

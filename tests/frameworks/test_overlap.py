@@ -28,7 +28,7 @@ DENSE = {**w.DENSE, **OVERLAP}
 
 
 def raises(message):
-    return pytest.raises((RuntimeError, ValueError), match=f"^scape: .*{message}")
+    return pytest.raises((RuntimeError, ValueError), match=f"^scape(, rank 0)?: .*{message}")
 
 
 def sparse_options(framework):

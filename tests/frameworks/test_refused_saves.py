@@ -1,12 +1,13 @@
 # SPDX-License-Identifier: Apache-2.0
 """A save that scape refuses changes no file, so a restart finds the last complete checkpoint."""
 
-import os
 from contextlib import contextmanager
 from datetime import timedelta
 from unittest.mock import patch
 
 import pytest
+import scape
+import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 import transformers
@@ -14,7 +15,7 @@ import workload as w
 from accelerate.utils import ProjectConfiguration
 from forking import on_ranks
 from lightning.pytorch.callbacks import Callback, OnExceptionCheckpoint
-from scape._state.rank_files import Folder
+from scape._checkpoints import folder as folders
 from scape.integrations.accelerate import Accelerator
 from scape.integrations.trainer import Trainer
 from scripts import training_arguments
@@ -23,7 +24,6 @@ from small_runs import SAVED, STEPS, Module, Regression, fit, own_row, rows
 OVERLAP = {"overlap_backward": True}
 APART = {"consolidate_checkpoints": False}
 IN_STEP = "between a backward pass and step"
-UNREACHABLE = "which rank 1 does not reach"
 
 
 def contents(folder):
@@ -43,27 +43,22 @@ def refused(folder, problem, error=RuntimeError):
 
 @contextmanager
 def full_disk_on_rank_1():
-    write = Folder.write
+    def failing(*_):
+        raise OSError("disk full")
 
-    def failing(self, name, content):
-        write(self, name, content if dist.get_rank() != 1 else "half")
-        if dist.get_rank() == 1:
-            raise OSError("disk full")
-
-    with patch.object(Folder, "write", failing):
+    with patch.object(folders, "serialize", failing if dist.get_rank() == 1 else folders.serialize):
         yield
-
-
-def enter_own_disk(folder):
-    """Relative paths then lead to another folder on each rank."""
-    own = folder / f"disk-{dist.get_rank()}"
-    own.mkdir(parents=True)
-    os.chdir(own)
 
 
 class Preempt(transformers.TrainerCallback):
     def on_substep_end(self, args, state, control, **_):
         control.should_training_stop = control.should_save = state.global_step == SAVED + 1
+
+
+class Diverge(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, model, **_):
+        if state.global_step == SAVED:
+            model.layers[0].bias.data[0] = torch.nan
 
 
 def trainer_of(folder, options, *callbacks):
@@ -81,16 +76,18 @@ def test_trainer(tmp_path):
     run = tmp_path / "run"
     with pytest.raises(RuntimeError, match=IN_STEP):
         trainer_of(run, OVERLAP, Preempt()).train()
+    scape.checkpoints._finish_saves()
     assert [path.name for path in run.iterdir()] == [f"checkpoint-{SAVED}"]
-    with full_disk_on_rank_1(), refused(run, "disk full", OSError):
+    before = contents(run)
+    with full_disk_on_rank_1(), pytest.raises(OSError, match="^scape, rank 1: .*disk full"):
         trainer_of(run, OVERLAP).train(resume_from_checkpoint=True)
+    assert contents(run).items() >= before.items()
     assert trainer_of(run, OVERLAP).train(resume_from_checkpoint=True).global_step == STEPS
 
-    enter_own_disk(tmp_path)
-    with pytest.raises(ValueError, match=UNREACHABLE):
-        trainer_of("run", APART).train()
-    dist.barrier()
-    assert not [*tmp_path.glob("disk-*/run/*")]
+    trainer = trainer_of(tmp_path / "diverged", {}, Diverge())
+    with pytest.raises(scape.CheckpointError, match="got NaNs"):
+        trainer.train()
+    assert not [*(tmp_path / "diverged").iterdir()]
 
 
 def prepared(project=None, **options):
@@ -110,6 +107,7 @@ def test_accelerate_and_torch_distributed_checkpoint(tmp_path):
     project = ProjectConfiguration(str(run), automatic_checkpoint_naming=True, total_limit=1)
     accelerator, model, optimizer = prepared(project, rank_local="layers.2.bias", **OVERLAP)
     accelerator.save_state()
+    accelerator.load_state()  # This waits for the files.
     dcp.save({"optimizer": optimizer.optimizer}, checkpoint_id=run / "dcp")
 
     accelerator.backward(model(own_row())["loss"])
@@ -129,42 +127,38 @@ def test_accelerate_and_torch_distributed_checkpoint(tmp_path):
         accelerator.save_state()
     bias.data = values
 
-    before = contents(run)
+    accelerator.save_state()
+    accelerator.load_state()
+    assert [path.name for path in (run / "checkpoints").iterdir()] == ["checkpoint_1"]
+
+
+@pytest.mark.parametrize("options", [{}, {"consolidate_checkpoints": True}], ids=str)
+@on_ranks(2)
+def test_a_save_on_the_main_process_alone(tmp_path, options):
+    accelerator, *_ = prepared(**options)
     if accelerator.is_main_process:
         store = dist.distributed_c10d._get_default_store()
         timeout = store.timeout
         store.set_timeout(timedelta(seconds=0.05))
         with pytest.raises(RuntimeError, match="save on every rank"):
-            accelerator.save_state()
+            accelerator.save_state(tmp_path / "state")
         store.set_timeout(timeout)
-    assert contents(run) == before
-
-    accelerator.save_state()
-    dist.barrier()
-    assert [path.name for path in (run / "checkpoints").iterdir()] == ["checkpoint_1"]
-    accelerator.load_state()
+    assert not contents(tmp_path / "state")
+    accelerator.save_state(tmp_path / "state")
 
 
 @on_ranks(2)
-def test_rank_files_that_cannot_be_written(tmp_path):
-    run = tmp_path / "run"
-    accelerator, model, optimizer = prepared(**APART)
-    accelerator.save_state(run / "old")
+def test_files_that_cannot_be_written(tmp_path):
+    accelerator, model, _ = prepared()
+    accelerator.save_state(tmp_path / "old")
+    expected = w.flat(model.parameters())
+    model.layers[0].bias.data.fill_(1)
     with full_disk_on_rank_1():
         for name in "old", "new":
-            with refused(run, "disk full", OSError):
-                accelerator.save_state(run / name)
-
-    enter_own_disk(run)
-    with refused(run, UNREACHABLE, ValueError):
-        accelerator.save_state("deep/state")
-
-    alone, _ = dist.new_subgroups(1)
-    with refused(run, "needs a process_group of all ranks", ValueError):
-        accelerator = Accelerator(scape={"total_steps": STEPS, "process_group": alone, **APART})
-        model = Regression()
-        accelerator.prepare(model, w.adamw(model.parameters()))
-        accelerator.save_state(run / "new")
+            with pytest.raises(OSError, match="^scape, rank 1: .*disk full"):
+                accelerator.save_state(tmp_path / name)
+    accelerator.load_state(tmp_path / "old")
+    assert torch.equal(w.flat(model.parameters()), expected)
 
 
 class FailInAccumulation(Callback):
@@ -184,8 +178,7 @@ def test_lightning(tmp_path):
         callbacks = [FailInAccumulation(), OnExceptionCheckpoint(run, "last")]
         with refused(run, IN_STEP):
             fit(tmp_path, {**OVERLAP, **options}, Module(), callbacks=callbacks, **more)
-    with full_disk_on_rank_1(), refused(run, "disk full", OSError):
+    before = contents(run)
+    with full_disk_on_rank_1(), pytest.raises(OSError, match="^scape, rank 1: .*disk full"):
         trainer.save_checkpoint(run / "last.ckpt")
-    enter_own_disk(run)
-    with refused(run, UNREACHABLE, ValueError):
-        trainer.save_checkpoint("deep/last.ckpt")
+    assert contents(run).items() >= before.items()

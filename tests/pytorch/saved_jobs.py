@@ -146,3 +146,16 @@ class Saved:
             assert torch.equal(after[name, "age"], self.after[name, "age"]), (name, options)
             off = (after[name, "m"] - self.after[name, "m"]).abs().max()
             assert off <= 2 * max(rounding, self.rounding), (name, off, options)
+
+
+def write_rank_files(optimizer, folder, group=None):
+    """Saves as the frameworks did up to 0.9.0, and returns the index. `group` is the optimizer's if
+    that has regrouped or is standalone."""
+    rank, ranks, index = dist.get_rank(group), dist.get_world_size(group), optimizer.state_dict()
+    entry = index["state"][min(index["state"])]
+    parts, entry["scape"] = dict(entry["scape"]), torch.tensor(0)
+    content = {"save": "id", "parts": parts, **({"rank": rank} if group else {})}
+    torch.save(content, folder / f"state.rank-{rank}-of-{ranks}")
+    dist.barrier(group)
+    files = {"folder": str(folder), "stem": "state", "ranks": ranks, "save": "id"}
+    return {**index, "scape_files": {**files, "rank_local": False}}

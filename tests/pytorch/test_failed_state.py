@@ -14,9 +14,9 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from forking import Failure, on_ranks
 from reference import step_on
-from saved_jobs import HALVES, LAST, NODES, OVERLAP, Job, by_tensor, expect_equal
+from saved_jobs import HALVES, LAST, NODES, OVERLAP, Job, by_tensor, expect_equal, write_rank_files
 from scape._comm import standalone
-from scape._state import lone_saves, rank_files
+from scape._state import lone_saves
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -368,7 +368,7 @@ def on_own_group(folder, regroups):
         job.step(100 * step + rank)
     before = by_tensor(job.optimizer)
     dcp.save({"optimizer": job.optimizer}, checkpoint_id=folder / "dcp", process_group=group)
-    index = rank_files.write(job.optimizer, rank_files.Folder(folder), "state", "id")
+    index = write_rank_files(job.optimizer, folder, group)
     whole = job.whole_state()
     for state in job.own_state(), whole, index, None:
         optimizer = new_job().optimizer

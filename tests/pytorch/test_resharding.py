@@ -10,9 +10,18 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from forking import on_ranks
-from saved_jobs import HALVES, LAST, NODES, OVERLAP, Job, Saved, by_tensor, expect_equal
+from saved_jobs import (
+    HALVES,
+    LAST,
+    NODES,
+    OVERLAP,
+    Job,
+    Saved,
+    by_tensor,
+    expect_equal,
+    write_rank_files,
+)
 from scape import _core
-from scape._state import rank_files
 from scape._state.stored import Stored
 
 RESIDUAL = "residual"
@@ -25,7 +34,7 @@ MATRIX = {"matrix": (256, N // 256)}
 def write(folder, optimizer):
     """Returns the index of the rank files."""
     dcp.save({"optimizer": optimizer}, checkpoint_id=folder / "dcp")
-    return rank_files.write(optimizer, rank_files.Folder(folder), "state", "id")
+    return write_rank_files(optimizer, folder)
 
 
 def read(folder, index, way, optimizer):

@@ -31,6 +31,7 @@ from ._comm.host import guarded_store as guarded_store
 from ._comm.host import trust as trust
 from ._comm.lifeline import Lifeline as Lifeline
 from ._comm.lifeline import PeerError as PeerError
+from ._comm.notices import announce as announce
 from ._comm.notices import log as log
 from ._comm.script_collectives import guard_script_collectives as guard_script_collectives
 from ._comm.standalone import connect as connect
@@ -80,6 +81,7 @@ from ._step import repeat as repeat
 from ._step.backward import displace_others
 from ._step.replica import Replica
 from ._step.sketch import Sketch
+from ._step.stop import stop_requested as stop_requested
 from ._watch import local_clipping as local_clipping
 from ._watch.gradient_watch import GradientWatch as GradientWatch
 from ._watch.torch_guards import in_callback as in_callback

@@ -158,13 +158,9 @@ class Checkpoints:
             raise RuntimeError(
                 "scape: checkpoints need torch.serialization.set_crc32_options(True)"
             )
-        self._folder, self._given, first = Folder(folder), state, State(state)
+        self._folder, self._throttle = Folder(folder), Throttle()
         self._keep, self._given_group = min(_count("keep", keep, 1), 1 << 30), process_group
         self._failures: list[str] = []
-        self._throttle, self._leader = Throttle(), first.leader
-        if first.leader is not None:
-            hook = first.leader.register_step_post_hook(partial(_note_step, self._throttle))
-            weakref.finalize(self, hook.remove)
         self._courier: Courier | None = None
         self._group: weakref.ref[dist.ProcessGroup] | None = None
         self._run: Run | None = None
@@ -174,6 +170,15 @@ class Checkpoints:
         self._back_to: int | None = None
         self._seen: Listing | None = None
         self._may_begin = self._may_spread = False
+        self._leader: SparseOptimizer | None = None
+        self._follow(state)
+
+    def _follow(self, state: Mapping[str, Any]) -> None:
+        self._given, first = state, State(state)
+        if first.leader is not None and first.leader is not self._leader:
+            hook = first.leader.register_step_post_hook(partial(_note_step, self._throttle))
+            weakref.finalize(self, hook.remove)
+        self._leader = first.leader
         # A model may begin with infinite weights, such as masking scores.
         self._nonfinite = first.nonfinite()
 
@@ -197,9 +202,13 @@ class Checkpoints:
             PeerError: if a rank is lost.
         """
         last = None if step is None else _count("step", step, 0)
-        courier, state = self._connected(), State(self._given)
+        courier = self._connected()
         courier.end_run()
-        self._run, recovery = None, Recovery(courier.sites, last)
+        self._run = None
+        return self._resume(Recovery(courier.sites, last), last)
+
+    def _resume(self, recovery: Recovery, last: int | None) -> int:
+        courier, state = self._connected(), State(self._given)
         if (key := recovery.key) is None:
             reached = load_of_guide(courier.sites, state, last)
             if last and not reached and state.leader is None:
@@ -444,7 +453,8 @@ class Checkpoints:
                 folder.remove([folder.path / FIRST_SAVE])
 
         together(channel, lambda: claim() if sites.is_first else None)
-        if foreign := _core.foreign_checkpoints(held, sites.own, records, record):
+        foreign = _core.foreign_checkpoints(held, sites.own, records, record)
+        if foreign and folder.sets_aside:
             steps, place = ", ".join(str(key[1]) for key in foreign), folder.path / SUPERSEDED
             warn(sites, f"this run does not continue steps {steps}, which will move to {place}")
         return Run(number, nonce, record, [*records, record])

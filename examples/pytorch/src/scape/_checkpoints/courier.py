@@ -175,12 +175,10 @@ class Courier:
             ready, lasts, in_use, listings = zip(*reports)
             held, run = sites.merged(listings), self._run
             if sites.is_first and run is not None:
-                if _core.checkpoints_to_try(held, []):
+                if complete := _core.checkpoints_to_try(held, []):
                     folder.remove([folder.path / FIRST_SAVE])
                 how, here = (held, sites.own, run.records, run.record), held[sites.own]
                 needed = {copied, *(key for keys in in_use for key in keys)}
-                for key in _core.checkpoints_to_set_aside(*how):
-                    folder.set_aside(key, here[key])
-                for key in _core.checkpoints_to_delete(*how, self._keep - 1, [*needed - {None}]):
-                    folder.remove(folder.file(key, part) for part in here[key])
+                replaced = _core.checkpoints_to_delete(*how, self._keep - 1, [*needed - {None}])
+                folder.prune(here, _core.checkpoints_to_set_aside(*how), replaced, complete)
         return held, min(ready), lasts

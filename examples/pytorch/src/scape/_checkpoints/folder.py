@@ -109,6 +109,8 @@ def _verified(path: Path, key: Key, part: int) -> Part | str:
 class Folder:
     """The checkpoint folder as this rank sees it. Several ranks may share it."""
 
+    sets_aside = True  # This says whether prune() moves other runs' checkpoints to SUPERSEDED.
+
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = Path(path).expanduser().absolute()
 
@@ -163,15 +165,15 @@ class Folder:
     def _put(self, key: Key, part: int, fill: Callable[[BinaryIO], None], writer: str) -> None:
         """Makes a file appear whole and durably, or raises CheckpointError."""
         path = self.file(key, part)
-        draft = self.temporary(f"{writer}-{path.name}")
+        draft = path.with_name(f"{_TEMPORARY}{writer}-{path.name}")
         try:
-            self.path.mkdir(parents=True, exist_ok=True)
+            path.parent.mkdir(parents=True, exist_ok=True)
             with draft.open("wb") as file:
                 fill(file)
                 file.flush()
                 os.fsync(file.fileno())
             draft.replace(path)
-            sync(self.path)
+            sync(path.parent)
         except (OSError, RuntimeError, ValueError) as error:
             with suppress(OSError):
                 draft.unlink()
@@ -212,8 +214,13 @@ class Folder:
         except OSError as error:
             raise CheckpointError(f"cannot write to {folder}: {error}") from error
 
-    def set_aside(self, key: Key, parts: Iterable[int]) -> None:
-        for path in (self.file(key, part) for part in parts):
+    def prune(
+        self, here: Listing, foreign: list[Key], replaced: list[Key], complete: list[Key]
+    ) -> None:
+        """Sets the `foreign` checkpoints aside, and deletes the `replaced` ones. `here` has this
+        site's files, and `complete` the checkpoints of which some site has each file."""
+        for path in (self.file(key, part) for key in foreign for part in here[key]):
             with suppress(OSError):  # The next save tries again.
                 (self.path / SUPERSEDED).mkdir(exist_ok=True)
                 path.replace(self.path / SUPERSEDED / path.name)
+        self.remove(self.file(key, part) for key in replaced for part in here[key])

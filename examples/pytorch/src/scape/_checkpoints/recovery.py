@@ -121,6 +121,8 @@ class Recovery:
             for copy in copies:
                 copy.result()
             expect_none(next(iter(report), None) for report in reports)
+        for site, fetched in by_site.items():
+            self._intact[site].setdefault(key, set()).update(fetched)
 
     def _held(self, key: Key) -> set[int]:
         return {part for listing in self._intact.values() for part in listing.get(key, ())}

@@ -34,7 +34,7 @@ T = TypeVar("T")
 END_SECONDS = 2
 _FIRST_BYTES = 4096  # So much of a message travels with its length, and needs no second trip.
 # Each thread that gathers has a tag of its own, and so has each direction of a stream.
-FOREGROUND, BACKGROUND, CHUNKS, RECEIPTS = range(4)
+FOREGROUND, BACKGROUND, CHUNKS, RECEIPTS, AHEAD = range(5)
 
 
 def in_background(work: Callable[[], T]) -> Future[T]:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""An optimizer's state as one file per rank, beside the file that a framework writes.
+"""Reads an optimizer's state from one file per rank, as the frameworks wrote it up to 0.9.0.
 
 In place of the state, the framework's file has an index: a state_dict without parts, and with
 
@@ -14,19 +14,15 @@ the optimizer's group, and the file also stores it as "rank".
 import os
 import posixpath
 import re
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from typing import Any, Self
 
 import fsspec
 import torch
 import torch.distributed as dist
 
-from .._comm.collectives import objects_of
 from .._comm.consistency import expect_agreement
 from .._comm.error_text import without_prefix
-from .._comm.lifeline import link_of
-from .._step.replica import Replica
 from .format import KEY, Parts
 from .stored import read_saved
 
@@ -62,11 +58,6 @@ class Folder:
         self.fs.invalidate_cache()  # other ranks may have written to the folder
         return bool(self.fs.isfile(self.path(name)))
 
-    def create(self, name: str) -> None:
-        """Makes an empty file, and the folder if need be."""
-        self.fs.makedirs(self._root, exist_ok=True)
-        self.fs.touch(self.path(name))
-
     def rank_files(self, stem_pattern: str) -> dict[str, str]:
         """Returns the names of the rank files whose stem matches, each with its stem."""
         self.fs.invalidate_cache()
@@ -76,15 +67,6 @@ class Folder:
             return {}
         matches = (re.fullmatch(rf"({stem_pattern})\.rank-\d+-of-\d+", name) for name in names)
         return {match[0]: match[1] for match in matches if match}
-
-    def remove(self, names: Iterable[str]) -> None:
-        for name in names:
-            with suppress(FileNotFoundError):  # Another node's main process may have deleted it.
-                self.fs.rm_file(self.path(name))
-
-    def write(self, name: str, content: object) -> None:
-        with self.fs.open(self.path(name), "wb") as file:
-            torch.save(content, file)
 
     def read(self, name: str) -> Any:
         if not is_url(self.location):  # with mmap, the ranks of a machine share the pages
@@ -100,61 +82,6 @@ class Folder:
 
 def file_name(stem: str, rank: int, ranks: int) -> str:
     return f"{stem}.rank-{rank}-of-{ranks}"
-
-
-def write(optimizer: torch.optim.Optimizer, folder: Folder, stem: str, save: str) -> dict[str, Any]:
-    """Collective. Writes each rank's state to its own file, and returns the index once all files
-    are complete, or raises OSError on all ranks. Files of an earlier save are replaced only after
-    all ranks have written.
-    """
-    group = _job_of(optimizer._replica)
-    rank, ranks = dist.get_rank(group), dist.get_world_size(group)
-    index = optimizer.state_dict()
-    entry = index["state"][min(index["state"])]
-    parts, entry[KEY] = dict(entry[KEY]), torch.tensor(0, device="cpu")
-    name = draft = file_name(stem, rank, ranks)
-    has_local = any(key.endswith("-local") for key in parts)
-
-    def together(action: Callable[[], None]) -> list[bool]:
-        error = None
-        try:
-            action()
-        except Exception as e:  # any error must be reported to the other ranks
-            error = f"scape, rank {rank}: cannot write {folder.path(name)} ({e})"
-        errors, has_own = zip(*objects_of(group, (error, has_local)))
-        if any(errors):
-            folder.remove([draft] if folder.has(draft) else [])
-            raise OSError(next(filter(None, errors)))
-        return list(has_own)
-
-    def write_draft() -> None:
-        nonlocal draft
-        if folder.has(name):
-            draft = f".scape-{save}-{rank}"
-        folder.write(draft, {"save": save, "parts": parts, **({"rank": rank} if group else {})})
-
-    def replace() -> None:
-        if draft != name:
-            folder.fs.mv(folder.path(draft), folder.path(name))
-
-    together(write_draft)
-    has_own = together(replace)
-    files = {"folder": folder.location, "stem": stem, "ranks": ranks, "save": save}
-    return {**index, INDEX: {**files, "rank_local": any(has_own)}}
-
-
-def _job_of(replica: Replica) -> dist.ProcessGroup | None:
-    """Returns the group of ranks that write a checkpoint together. This is None, the default group,
-    unless the optimizer has regrouped or uses a standalone group.
-    """
-    if not replica.regrouped and link_of(replica.replicas.group) is None:
-        return None
-    if replica.parts.groups:
-        raise RuntimeError(
-            "scape: no group has all ranks of these split replicas, so they cannot write rank "
-            "files together; let each rank save its own state_dict()"
-        )
-    return replica.replicas.group
 
 
 def is_index(state_dict: object) -> bool:

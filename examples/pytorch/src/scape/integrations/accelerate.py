@@ -3,10 +3,10 @@
 
 from __future__ import annotations
 
-import shutil
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 from weakref import WeakSet
@@ -15,17 +15,19 @@ import accelerate
 import torch
 import torch.distributed as dist
 from accelerate.optimizer import AcceleratedOptimizer
-from accelerate.utils import OPTIMIZER_NAME
+from accelerate.utils import OPTIMIZER_NAME, RNG_STATE_NAME, SCALER_NAME, SCHEDULER_NAME
 from torch.distributed.algorithms.join import Join
 
 from .. import _frameworks
+from .._framework_checkpoints import ELSEWHERE, FrameworkCheckpoints, Layout, Opened
 from .._frameworks import Entry, RankLocal, own_tensors, patterns_of, rank_files, training_of
 from ..optimizer import SparseOptimizer
 from ..options import Options
 from ._shared import untrained_models
 from ._shared.conversion import Conversion, follow_run_length, repoint
+from ._shared.folders import SUBFOLDER, beyond_limit, find, number_of
 from ._shared.prepared_optimizer import PreparedOptimizer
-from ._shared.saving import _expect_saveable, remove_earlier_files, state_to_save
+from ._shared.saving import expect_consolidation, file_of, meet, overriding, whole_state
 
 __all__ = ["Accelerator"]
 
@@ -44,7 +46,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             which delivers a delayed step. It is also known if `prepare` gets, with the optimizer, a
             OneCycleLR or a Transformers schedule that has an end.
             `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` one file
-            holds the optimizer's state, in place of one per rank.
+            holds the optimizer's state, and one rank gathers it while the others wait.
     """
 
     gradient_accumulation_steps: int
@@ -77,6 +79,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self._max_grad_norm: float | None = None  # set by scape's Trainer, if one is used
         self._arguments: tuple[Any, ...] = ()  # the arguments of the running prepare() call
         self._without_optimizer: WeakSet[torch.nn.Module] = WeakSet()
+        self._checkpoints = FrameworkCheckpoints()
+        self._folders: list[Path] = []  # the last two that the script has saved to or loaded from
+        self._until_stop: ExitStack | None = None  # undoes what the script does after the last step
 
     def prepare(self, *args: Any, device_placement: list[bool | None] | None = None) -> Any:
         if len(args) < 2 or (device_placement is not None and len(device_placement) != len(args)):
@@ -123,6 +128,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self._without_optimizer -= set(models)
         if optimizer not in self._optimizers:
             self._optimizers.append(optimizer)
+        self._checkpoints.follow(each.optimizer for each in self._prepared_optimizers())
+        if self._total_steps is None:  # a Trainer stops itself
+            optimizer.after_step = partial(self._note_stop, optimizer)
+            self._is_stop_requested()
         return optimizer
 
     def _convert(
@@ -225,6 +234,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             self.sync_gradients = True
 
     def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
+        self._stop_if_due()
         with ExitStack() as stack:
             if self._divided_optimizers():  # The step divides by the number of micro-batches.
                 steps = self.gradient_accumulation_steps
@@ -330,47 +340,170 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self, output_dir: rank_files.Location | None = None, *args: Any, **kwargs: Any
     ) -> Any:
         """Like Accelerate's `save_state`, but every rank has to call it. If scape refuses to save
-        the state, no file is changed.
+        the state, no file is changed. Copies to other sites go on in the background, and with
+        `automatic_checkpoint_naming` so does the writing. After a SIGTERM, it ends the process.
         """
-        each_node = self.project_configuration.save_on_each_node
-        writes = self.is_local_main_process if each_node else self.is_main_process
-        automatic = self.project_configuration.automatic_checkpoint_naming
-        is_new = automatic or (output_dir is not None and not Path(output_dir).exists())
-        place = Path(self.project_dir, "checkpoints") if automatic else output_dir
-        self._expect_saveable(place, writes, self._untrained_rank_local())
-
-        def save_shards(_models: object, _weights: object, folder: rank_files.Location) -> None:
-            for prepared, file in self._optimizer_files(folder):
-                self._save_shards(prepared, file, writes, is_new)
-
-        # Save from a hook, because Accelerate may choose the folder. The hook runs first, because
-        # the script's own hooks may read the optimizer's state.
-        with self._saving(), self.register_save_state_pre_hook(save_shards) as hook:
-            self._save_model_state_pre_hook.move_to_end(hook.id, last=False)
-            folder = super().save_state(output_dir, *args, **kwargs)
-        untrained_models.save(self._untrained_rank_local(), folder)
+        if not self._prepared_optimizers() or self._conversion.consolidate:
+            folder = self._save_consolidated(output_dir, *args, **kwargs)
+        else:
+            folder = self._save_in_background(output_dir, *args, **kwargs)
+        self._folders = [*self._folders[-1:], Path(folder).absolute()]
+        if self._is_stop_requested():
+            self._checkpoints.exit(folder)
         return folder
 
-    def load_state(self, *args: Any, **kwargs: Any) -> Any:
+    def _layout(self, folder: rank_files.Location | None) -> tuple[Layout, str]:
+        """Returns the place of `folder`, or with None that of the next automatic name."""
+        if folder is None:
+            parent, name = (
+                Path(self.project_dir, "checkpoints"),
+                f"checkpoint_{self.save_iteration}",
+            )
+        else:
+            parent, name = (path := Path(folder).expanduser().resolve()).parent, path.name
+        is_automatic = self.project_configuration.automatic_checkpoint_naming
+        return Layout(parent, f"/{SUBFOLDER}", r"checkpoint_\d+" if is_automatic else None), name
+
+    def _save_in_background(self, output_dir: Any, *args: Any, **kwargs: Any) -> Path:
+        project, checkpoints, refusal = self.project_configuration, self._checkpoints, None
+        is_automatic = project.automatic_checkpoint_naming
+        layout, name = self._layout(None if is_automatic else Path(output_dir))
+        folder = layout.parent / name if is_automatic else Path(output_dir)
+        if is_automatic and folder.exists() and not self._folders:
+            refusal = f"{folder} exists; call load_state() first, or set the project's iteration"
+        if not checkpoints.is_connected:
+            meet()
+        states: list[Any] = []
+        # A script that names the folder may move or upload it next.
+        with checkpoints.saving(layout, name, not is_automatic, refusal):
+            with (
+                self._saving(lambda _: ELSEWHERE),
+                overriding(project, automatic_checkpoint_naming=False),
+                self.register_save_state_pre_hook(lambda _, weights, __: states.extend(weights)),
+            ):
+                super().save_state(folder, *args, **kwargs)
+            models = {_numbered("model", i): each for i, each in enumerate(states)}
+            step = _frameworks.calls(self._prepared_optimizers()[0].optimizer)
+            checkpoints.write(step, {**models, **self._trained()}, self._own_files(folder))
+        if is_automatic and project.total_limit is not None:
+            checkpoints.discard(beyond_limit(layout.names(), name, project.total_limit))
+        return folder
+
+    def _trained(self) -> dict[str, Any]:
+        """These weights are saved even if a hook of the script's takes over their model."""
+        weights = map(self._checkpoints.trained, self._models)
+        return {_numbered("trained", i): each for i, each in enumerate(weights)}
+
+    def _own_files(self, folder: Path) -> dict[str, bytes]:
+        """Returns this rank's version of the files that Accelerate loads, without the models."""
+        holders = {
+            **{f"{_numbered(SCHEDULER_NAME, i)}.bin": x for i, x in enumerate(self._schedulers)},
+            **{f"custom_checkpoint_{i}.pkl": x for i, x in enumerate(self._custom_objects)},
+            **({} if self.scaler is None else {SCALER_NAME: self.scaler}),
+        }
+        for i, loader in enumerate(self._dataloaders):
+            if getattr(loader, "use_stateful_dataloader", False):
+                holders[f"{_numbered('dl_state_dict', i)}.bin"] = loader
+        files = {name: file_of(each.state_dict()) for name, each in holders.items()}
+        files.update((file.name, file_of(ELSEWHERE)) for _, file in self._optimizer_files(folder))
+        generators = folder / f"{RNG_STATE_NAME}_{self.process_index}.pkl"
+        return {**files, generators.name: generators.read_bytes()}
+
+    def _save_consolidated(self, output_dir: Any, *args: Any, **kwargs: Any) -> Any:
+        each_node = self.project_configuration.save_on_each_node
+        writes = self.is_local_main_process if each_node else self.is_main_process
+        with self._consolidating(writes, self._untrained_rank_local()):
+            folder = super().save_state(output_dir, *args, **kwargs)
+        untrained_models.save(self._untrained_rank_local(), folder)
+        self._checkpoints.remove(Path(folder, SUBFOLDER))
+        return folder
+
+    def load_state(
+        self, input_dir: rank_files.Location | None = None, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Like Accelerate's `load_state`, on every rank. With `automatic_checkpoint_naming` and no
+        folder, it loads the newest checkpoint that is usable, if there is one, and later saves
+        continue the numbering."""
+        is_automatic = input_dir is None and self.project_configuration.automatic_checkpoint_naming
+        if not (self._prepared_optimizers() and (input_dir is not None or is_automatic)):
+            return self._load_files(input_dir, None, *args, **kwargs)
+        layout, name = self._layout(input_dir)
+        last_file = f"{RNG_STATE_NAME}_0.pkl"
+        found = find(self._checkpoints, layout, is_automatic or name, last_file, may_go_back=False)
+        self._folders = [*self._folders[-1:], layout.parent / name]
+        if found is None:
+            return None
+        if is_automatic:
+            self.project_configuration.iteration = number_of(found.name) + 1
+        if isinstance(found, Path):
+            return self._load_files(input_dir or found, None, *args, **kwargs)
+        with found.unpacked() as folder:
+            return self._load_files(folder, found, *args, **kwargs)
+
+    def _load_files(
+        self, folder: Any, opened: Opened | None, load_kwargs: Any = None, **kwargs: Any
+    ) -> Any:
         if self._uses_scape:  # a file with the state of all ranks may not fit on a GPU
             kwargs.setdefault("map_location", "cpu")
         folders: list[str] = []  # filled by the hook, since Accelerate may choose the folder
 
-        def note_folder(_models: object, folder: str) -> None:
+        def before_loading(models: list[torch.nn.Module], folder: str) -> None:
             folders.append(folder)
             for prepared, file in self._optimizer_files(folder):
-                prepared.file_to_load = file
+                prepared.file_to_load, prepared.is_restored = file, opened is not None
+            if opened is not None:
+                for i, model in enumerate(models):
+                    weights = opened.value(_numbered("model", i))
+                    model.load_state_dict(weights, strict=kwargs.get("strict", True))
+                models.clear()
+                self._checkpoints.restore(opened, self._trained())
 
         try:
-            with self.register_load_state_pre_hook(note_folder):
-                result = super().load_state(*args, **kwargs)
+            with self.register_load_state_pre_hook(before_loading):
+                result = super().load_state(folder, load_kwargs, **kwargs)
         finally:
             for prepared in self._prepared_optimizers():
-                prepared.file_to_load = None
-        untrained_models.load(self._untrained_rank_local(), folders[0])
-        for prepared in self._prepared_optimizers():
-            _frameworks.deliver_after_load(prepared.optimizer)
+                prepared.file_to_load, prepared.is_restored = None, False
+        if opened is None:
+            untrained_models.load(self._untrained_rank_local(), folders[0])
+            for prepared in self._prepared_optimizers():
+                _frameworks.deliver_after_load(prepared.optimizer)
         return result
+
+    def _is_stop_requested(self) -> bool:
+        """SIGTERM keeps its usual effect until the script has shown that it saves."""
+        optimizers = [each.optimizer for each in self._prepared_optimizers()]
+        saves = self._folders or self.project_configuration.automatic_checkpoint_naming
+        return bool(optimizers and saves and _frameworks.stop_requested(optimizers[-1]))
+
+    def _note_stop(self, stepped: PreparedOptimizer) -> None:
+        """After a SIGTERM, it makes the next forward pass save and exit. By then the script has
+        ended this step, and has also begun the next, which is undone. If the script chooses the
+        folders, or some ranks may have joined, its own next save_state() exits instead."""
+        is_last = stepped is self._prepared_optimizers()[-1]
+        if not (is_last and self._until_stop is None and self._is_stop_requested()):
+            return
+        has_one_folder = len(self._folders) == 2 and len({*self._folders}) == 1
+        knows_folder = has_one_folder or self.project_configuration.automatic_checkpoint_naming
+        if not knows_folder or _frameworks.is_joinable(stepped.optimizer):
+            return
+        undo = self._until_stop = ExitStack()
+        undo.enter_context(
+            torch.random.fork_rng([self.device] if self.device.type == "cuda" else [])
+        )
+        undo.enter_context(overriding(self, step=self.step))
+        for loader in self._dataloaders:
+            if getattr(loader, "use_stateful_dataloader", False):
+                undo.enter_context(overriding(loader, dl_state_dict=loader.dl_state_dict))
+        for model in self._models:
+            undo.enter_context(model.register_forward_pre_hook(self._stop_if_due))
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _stop_if_due(self, *_: object) -> None:
+        if self._until_stop is not None and torch.is_grad_enabled():
+            self._until_stop.close()
+            self._until_stop = None
+            self.save_state(self._folders[-1] if self._folders else None)
 
     def end_training(self) -> None:
         """Applies any pending delayed weight update, then ends the run as Accelerate does."""
@@ -382,6 +515,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                     "call optimizer.deliver() on all ranks after that step",
                 )
         self._deliver()
+        self._checkpoints.finish()
         super().end_training()
 
     def _deliver(self, keeps_weights: bool = False) -> None:
@@ -393,47 +527,30 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     ) -> Iterator[tuple[PreparedOptimizer, Path]]:
         for i, optimizer in enumerate(self._optimizers):
             if isinstance(optimizer, PreparedOptimizer):
-                yield optimizer, Path(folder, f"{OPTIMIZER_NAME}{f'_{i}' if i else ''}.bin")
-
-    def _expect_saveable(
-        self, place: rank_files.Location | None, writes: bool, untrained: dict[str, torch.Tensor]
-    ) -> None:
-        """Collective. Raises if the state cannot be saved. `place` is the checkpoint's folder, or
-        the parent in which that folder will be created.
-        """
-        if optimizers := [prepared.optimizer for prepared in self._prepared_optimizers()]:
-            folder = None if place is None else rank_files.Folder(place)
-            _expect_saveable(optimizers, folder, writes, self._conversion.consolidate, untrained)
-        else:
-            _frameworks.expect_in_memory(untrained)
+                yield optimizer, Path(folder, f"{_numbered(OPTIMIZER_NAME, i)}.bin")
 
     @contextmanager
-    def _saving(self) -> Iterator[None]:
-        """Wraps a save, and afterwards drops the states that `_save_shards` prepared for it."""
-        try:
+    def _saving(self, state_of: Callable[[SparseOptimizer], dict[str, Any]]) -> Iterator[None]:
+        """Within this block, the prepared optimizers give the framework's files these states."""
+        with ExitStack() as stack:
+            for each in self._prepared_optimizers():
+                stack.enter_context(overriding(each, state_to_save=state_of(each.optimizer)))
             yield
-        finally:
-            for prepared in self._prepared_optimizers():
-                prepared.state_to_save = None
 
-    def _save_shards(
-        self, prepared: PreparedOptimizer, file: Path, writes: bool, is_new: bool
-    ) -> None:
-        """Collective. Writes or gathers the ranks' shards, so that `prepared.state_dict()` returns
-        the content for `file` on the ranks where `writes` is true. On failure, a new folder
-        (`is_new`) is deleted, so that a restart does not mistake it for the latest checkpoint.
-        """
-        folder, stem = rank_files.Folder.of(file)
-        consolidate = self._conversion.consolidate
-        try:
-            state = state_to_save(prepared.optimizer, folder, stem, writes, consolidate)
-        except Exception:
-            if writes and is_new:
-                shutil.rmtree(file.parent, ignore_errors=True)
-            raise
-        if writes:
-            remove_earlier_files(folder, stem, state)
-        prepared.state_to_save = state
+    @contextmanager
+    def _consolidating(self, writes: bool, untrained: dict[str, torch.Tensor]) -> Iterator[None]:
+        """Collective. Gathers the whole states on the ranks where `writes` is true. If they cannot
+        be saved, it raises on all ranks."""
+        if optimizers := [prepared.optimizer for prepared in self._prepared_optimizers()]:
+            expect_consolidation(optimizers, writes, untrained)
+        else:
+            _frameworks.expect_in_memory(untrained)
+        with self._saving(partial(whole_state, writes=writes)):
+            yield
+
+
+def _numbered(name: str, index: int) -> str:
+    return f"{name}_{index}" if index else name
 
 
 def refuse_parallelism(what: str) -> NoReturn:

@@ -56,8 +56,8 @@ class ScapeStrategy(CheckpointingStrategy):
     Args:
         **options: keyword arguments of scape.SparseAdamW, such as `density=0.05`. Without `recipe`,
             `damping`, `ramp_steps` and `delay`, a sparse run gets the recommended recipe.
-            `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=False` each
-            rank writes its part of the optimizer's state beside the .ckpt file. DDPStrategy's
+            `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` the
+            .ckpt file always holds the optimizer's state, and with False never. DDPStrategy's
             arguments for launching, such as `timeout` and `start_method`, are passed on.
     """
 
@@ -99,9 +99,9 @@ class ScapeStrategy(CheckpointingStrategy):
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         super().load_model_state_dict(checkpoint, strict)
         module = self.lightning_module
-        if module.trainer.state.fn == TrainerFn.FITTING:
+        if module.trainer.state.fn == TrainerFn.FITTING or self._opened is not None:
             return
-        # The model's state comes from rank 0. Outside of fit() no optimizer is loaded, so each
+        # The file's weights come from rank 0. Outside of fit() no optimizer is loaded, so each
         # rank's rank-local tensors have to be restored here.
         states = checkpoint.get("optimizer_states", ())
         restored = [

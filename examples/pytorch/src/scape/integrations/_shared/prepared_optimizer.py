@@ -8,10 +8,12 @@ import torch
 from accelerate.optimizer import AcceleratedOptimizer
 
 from ... import _frameworks
+from ..._framework_checkpoints import expect_state
 from ..._frameworks import rank_files
 from ...optimizer import SparseOptimizer
 from .clipping import DeferredClipping
 from .conversion import share_loss_scale
+from .folders import SUBFOLDER
 
 # This key counts the steps for which the scaler did not call the optimizer. It is in a parameter
 # group, like a scheduler's `initial_lr`, so that checkpoints keep it.
@@ -27,6 +29,8 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
         self.clipping = DeferredClipping(optimizer)
         self.state_to_save: dict[str, Any] | None = None
         self.file_to_load: Path | None = None
+        self.is_restored = False  # whether the running load has its state from elsewhere
+        self.after_step: Callable[[], None] = lambda: None
         # The run's length. The last step applies its delayed weight update at once.
         self.total_steps: int | None = None
 
@@ -48,6 +52,7 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
         self.clipping.finish()
         if _frameworks.calls(self.optimizer) + first.get(_LEFT_OUT, 0) == self.total_steps:
             self.deliver()
+        self.after_step()
 
     def deliver(self) -> None:
         """Applies the pending weight update of a delayed step; see scape.SparseAdamW.deliver."""
@@ -62,7 +67,7 @@ class PreparedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
         return super().state_dict() if self.state_to_save is None else self.state_to_save
 
     def load_state_dict(self, state_dict: Any) -> None:
-        file = self.file_to_load
-        super().load_state_dict(
-            state_dict if file is None else rank_files.located(state_dict, file)
-        )
+        if not self.is_restored:
+            expect_state(state_dict, SUBFOLDER)
+            file = self.file_to_load
+            super().load_state_dict(rank_files.located(state_dict, file) if file else state_dict)

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Saves the rank-local tensors of models without an optimizer, such as MoCo's key encoder.
+"""Saves the rank-local tensors of models without an optimizer, such as MoCo's key encoder, beside a
+consolidated state.
 
 Each rank writes one file into the checkpoint's folder, with the bytes of `_state.local.encode`.
 """

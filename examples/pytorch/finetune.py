@@ -48,7 +48,9 @@ def parse() -> argparse.Namespace:
     add("--context", type=int, default=128, help="tokens per sequence")
     add("--out", default="finetuned", help="folder for checkpoints and the final model")
     add("--save-every", type=int, default=50, metavar="STEPS")
-    add("--resume", action="store_true", help="continue from the newest checkpoint in --out, if any")
+    add(
+        "--resume", action="store_true", help="continue from the newest checkpoint in --out, if any"
+    )
     args = parser.parse_args()
     if args.ddp and (args.damping or args.delay):
         parser.error("--damping and --delay do not go with --ddp")

@@ -38,7 +38,7 @@ using weight_type = float;
 //! Mirrored by shapes.py.
 struct tensor_shape {
   std::int64_t length, columns, rows;  //!< A vector has no columns, and only a stack has rows.
-  bool transposed;
+  bool transposed, takes_updates;
 };
 
 //! Mirrored by ranks.py. Only `weights` and `gradients` must outlive scape_ranks_create.
@@ -69,6 +69,7 @@ scape::layout layout_of(ranks_config const& config) {
     spans.back().columns = shape.columns;
     spans.back().rows = shape.rows;
     spans.back().transposed = shape.transposed;
+    if (shape.takes_updates) spans.back().input = scape::span_input::update;
     offset += shape.length;
   }
   return {offset, config.ranks, std::move(spans), {.block_length = config.block_length}};

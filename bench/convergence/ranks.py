@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 
 from .method import Method
+from .rank_muon import RankMuon
 from .settings import Run
 from .shapes import TensorShape, shapes_of
 from .store import dense_bytes
@@ -70,6 +71,9 @@ class Scape(Method):
         self.library.scape_ranks_checkpoint.restype = c_char_p
         self.library.scape_ranks_destroy.restype = None
         shapes = shapes_of(workload.module, workload.parameters)
+        self.muon = RankMuon(run, workload) if run.muon else None
+        for shape, is_hidden in zip(shapes, self.muon.is_hidden if self.muon else ()):
+            shape.takes_updates = is_hidden
         config = Config(
             rule=run.rule.encode(),
             wire=run.wire.encode(),
@@ -101,6 +105,8 @@ class Scape(Method):
         weakref.finalize(self, self.library.scape_ranks_destroy, self.team)
 
     def step(self, step: int) -> float:
+        if self.muon:
+            self.muon.replace_gradients(self.gradients)
         last = c_bool(step + 1 == self.run.steps)
         flush = c_bool(self.run.flush and last.value)
         lr = c_float(self.run.lr_at(step) * (FLUSH_LR_SCALE if flush else 1))

@@ -34,7 +34,8 @@ def keep_tokens(model: PreTrainedModel, vocabulary: Tensor) -> None:
 
 def load_model(loader: Any, real: RealModel, vocabulary: Tensor) -> Any:
     if real.start == "random":
-        config = transformers.AutoConfig.from_pretrained(real.name, vocab_size=len(vocabulary))
+        changes = dict(real.config, vocab_size=len(vocabulary))
+        config = transformers.AutoConfig.from_pretrained(real.name, **changes)
         model = loader.from_config(config, dtype=torch.float32)
     else:
         model = loader.from_pretrained(real.name, dtype=torch.float32)

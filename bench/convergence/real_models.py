@@ -26,6 +26,8 @@ class RealModel:
     start: Literal["pretrained", "lora", "random"] = "pretrained"
     autocast: bool = False  # The model computes in bfloat16, on every machine.
     held_out: bool = False  # No rule or constant of scape may be chosen on this model.
+    # These entries of the published configuration are replaced, from random weights only.
+    config: tuple[tuple[str, int], ...] = ()
 
     @property
     def defaults(self) -> dict[str, Any]:
@@ -38,6 +40,13 @@ REAL_MODELS = {
     "pythia_14m": RealModel("EleutherAI/pythia-14m", 1e-4),
     "pythia_70m": RealModel("EleutherAI/pythia-70m", 5e-5, text="modules"),
     "new_pythia": RealModel("EleutherAI/pythia-14m", 1e-3, start="random"),
+    "new_gpt2": RealModel(
+        "openai-community/gpt2",
+        1e-3,
+        start="random",
+        held_out=True,
+        config=(("n_embd", 128), ("n_head", 4), ("n_layer", 4), ("n_positions", 64)),
+    ),
     "distilgpt2_lora": RealModel("distilbert/distilgpt2", 2e-4, start="lora", autocast=True),
     "t5_small": RealModel("google-t5/t5-small", 3e-4, "masked_spans", autocast=True, held_out=True),
     "distilbert": RealModel(

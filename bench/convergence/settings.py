@@ -55,6 +55,7 @@ METHOD_SETTINGS = {
         "block_length",
         "buckets",
         "shares",
+        "muon",
         *SCHEDULE,
         *BUCKET_SETTINGS,
     ),
@@ -92,7 +93,7 @@ RANGES = {
     "ramp_length": (0, 1e8),
     "ramp_power": (0.01, 100),
     **dict.fromkeys(("ranks", "steps", "batch", "interval", "matrix_rank"), (1, 1e8)),
-    **dict.fromkeys(("skew", "flush", "warmup", "density", "ramp", "dense_start"), (0, 1)),
+    **dict.fromkeys(("skew", "flush", "muon", "warmup", "density", "ramp", "dense_start"), (0, 1)),
     "least_density": (0, 1),
     **dict.fromkeys(("beta1", "beta2", "outer_momentum"), (0, 0.9999999)),
     **dict.fromkeys(("seed", "lr", "weight_decay", "clip", "lag", "outer_lr"), (0, 1e9)),
@@ -150,6 +151,7 @@ class Run:
     delay_start: int = -1
     kill_every: int = 0
     damping: int = 0
+    muon: int = 0
     block_length: int = 1
     buckets: int = 0
     residual: str = "float32"
@@ -203,8 +205,8 @@ class Run:
     def resumes(self) -> bool:
         """Whether an interrupted run goes on from its last snapshot. The others start over."""
         saves = self.method in ("dense", "muon", "scape") and not self.kill_every and not self.delay
-        # A snapshot lacks BatchNorm's running statistics.
-        return saves and self.workload not in ("train_gpt", "resnet")
+        # A snapshot lacks the ranks' own momenta, and BatchNorm's running statistics.
+        return saves and not self.muon and self.workload not in ("train_gpt", "resnet")
 
     def uses(self, key: str) -> bool:
         if key in WORKLOAD_SPECIFIC:
@@ -286,8 +288,10 @@ def make_run(**given: Any) -> Run:
         raise ValueError("train_gpt has only the cosine schedule")
     if run.skew and run.workload not in WITH_SOURCES:
         raise ValueError(f"skew needs several data sources, and {run.workload} has one")
-    if run.method == "muon" and run.workload != "llama":
-        raise ValueError("muon supports only the workload llama")
+    if run.muon and (run.micro_batches > 1 or run.shares or run.kill_every or run.flush):
+        raise ValueError("muon=1 has no micro-batches, shares, lost ranks or flush")
+    if (run.method == "muon" or run.muon) and run.workload not in ("llama", *REAL_MODELS):
+        raise ValueError("muon supports only the workload llama and the real models")
     if run.weights == "bfloat16" and (run.workload == "train_gpt" or run.rule != "adamw"):
         raise ValueError("weights=bfloat16 needs rule=adamw, and another workload than train_gpt")
     if run.uses("bits") and run.bits not in (bits := PEER_BITS[run.method]):

@@ -49,6 +49,7 @@ def main() -> None:
     parser.add_argument("--dtype", choices=DTYPES, nargs="+", default=DTYPES, help="the weights'")
     parser.add_argument("--rows", type=int, default=4, help="sequences per rank and step")
     parser.add_argument("--ranks", type=int, default=1, help="a step takes the sum of their times")
+    parser.add_argument("--muon", action="store_true", help="time SparseMuon and torch's Muon")
     parser.add_argument("--eager", action="store_true", help="do not use torch.compile")
     parser.add_argument("--profile", action="store_true", help="print a cProfile of scape's call")
     args = parser.parse_args()

@@ -20,10 +20,12 @@ from . import records
 from .call import COLUMNS, RESULTS
 from .llama import Kernels, make_llama, zipf_batches
 from .llama_sizes import SIZES
-from .optimizers import ClippedAdamW, sparse_adamw
+from .optimizers import ClippedAdamW, ClippedMuon, sparse_optimizer
 from .pretrain_runs import TINY_RAMP_STEPS
 
 ALONE, ADAMW, SCAPE = "none", "fused AdamW", "scape"
+MUON, SPARSE_MUON = "torch's Muon", "SparseMuon"
+SPARSE = SCAPE, SPARSE_MUON
 LR = 2e-5
 STEPS_PER_GRADIENT = 8  # while scape settles, which saves most of the model's passes
 BATCHES = 32
@@ -51,9 +53,11 @@ class Loop:
         self.optimizer: Any = None
         if method == ADAMW:
             self.optimizer = ClippedAdamW(self.model, LR)
-        elif method == SCAPE:
+        elif method == MUON:
+            self.optimizer = ClippedMuon(self.model, LR)
+        elif method in SPARSE:
             changes = {"ramp_steps": TINY_RAMP_STEPS} if args.tiny else {}
-            self.optimizer = sparse_adamw(self.model, LR, **changes)
+            self.optimizer = sparse_optimizer(self.model, LR, method == SPARSE_MUON, **changes)
 
     def update(self) -> None:
         if self.optimizer is not None:
@@ -139,23 +143,23 @@ def work(args: Namespace) -> None:
     }
     for dtype in args.dtype:
         step_ms = {}
-        for method in ALONE, ADAMW, SCAPE:
+        for method in (ALONE, MUON, SPARSE_MUON) if args.muon else (ALONE, ADAMW, SCAPE):
             gc.collect()
             torch.cuda.reset_peak_memory_stats()
             loop = Loop(args, kernels, dtype, method)
-            if method == SCAPE:
+            if method in SPARSE:
                 loop.settle(counts.settling_steps)
             result = measure(loop, counts)
             step_ms[method] = result["step_ms"]
             result["added_ms"] = step_ms[method] - step_ms[ALONE]
             if dist.get_rank() == 0:
                 record = {**setting, "dtype": dtype, "method": method, **result}
-                if method == SCAPE:
+                if method in SPARSE:
                     record.update(memory=loop.optimizer.memory(), report=loop.optimizer.report())
                 records.append(args.out / RESULTS, record)
                 values = " ".join(f"{key}={result[key]:.2f}" for key in COLUMNS)
                 print(f"{dtype}, {method}: {values}", flush=True)
-            if method == SCAPE:
+            if method in SPARSE:
                 if args.profile:
                     print_profile(loop, counts.idle_calls)
                 loop.optimizer.deliver()

@@ -90,6 +90,12 @@ PARTS = {
         Part("call", "the README's call in a compiled Llama", module("call")),
         Part("pretrain", "a Llama's pre-training beside dense AdamW", module("pretrain")),
         Part("pretrain-wide", "the same at a width of 4096", module("pretrain", "--case=wide")),
+        Part("call-muon", "SparseMuon's call beside torch's Muon", module("call", "--muon")),
+        Part(
+            "pretrain-muon",
+            "a pre-training with both Muons",
+            module("pretrain", "dense-muon", "muon", "--lr=2e-3"),
+        ),
         Part("ranks", "bench.step over NCCL, on at least two ranks", ranks),
     ],
 }

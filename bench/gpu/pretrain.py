@@ -19,6 +19,8 @@ from .pretrain_runs import (
     ABLATIONS,
     CASES,
     DENSE,
+    DENSE_MUON,
+    MUON,
     RANKS,
     RESULTS,
     SCAPE,
@@ -35,7 +37,8 @@ def parse_job() -> Job:
         "methods",
         nargs="*",
         default=[DENSE, SCAPE],
-        help=f"{DENSE} and {SCAPE} (the default), or changes to scape, which commas combine: "
+        help=f"{DENSE} and {SCAPE} (the default), {DENSE_MUON} and {MUON}, or changes to scape, "
+        "which commas combine: "
         f"{', '.join(ABLATIONS)}, or an option such as damping=16",
     )
     parser.add_argument("--out", type=Path, required=True, help="the results folder")
@@ -57,7 +60,7 @@ def parse_job() -> Job:
             options_of(method)
         except ValueError as error:
             parser.error(str(error))
-        rates = args.lr or (CASES[case].rates if method == DENSE else [0.0])
+        rates = args.lr or (CASES[case].rates if method in (DENSE, DENSE_MUON) else [0.0])
         runs += (Run(case, steps, args.seed, method, lr) for lr in rates)
     return Job([*dict.fromkeys(runs)], args.out, args.cache, not (args.tiny or args.eager))
 
@@ -65,7 +68,7 @@ def parse_job() -> Job:
 def main() -> None:
     job = parse_job()
     if runs := job.remaining():
-        ranks = 1 if all(run.method == DENSE for run in runs) else RANKS
+        ranks = 1 if all(run.is_dense for run in runs) else RANKS
         vocabulary = SIZES[runs[0].case].vocabulary
         # If the text is not cached yet, it is tokenized while the first rank compiles.
         run_ranks("pretrain_rank", job, ranks, lambda: corpus.tokens_file(job.cache, vocabulary))

@@ -17,8 +17,18 @@ from ..convergence import settings
 from . import corpus
 from .llama import Kernels, Llama, make_llama
 from .llama_sizes import SIZES
-from .optimizers import ClippedAdamW, sparse_adamw
-from .pretrain_runs import CASES, DENSE, RANKS, TINY_RAMP_STEPS, Job, Run, options_of, record
+from .optimizers import ClippedAdamW, ClippedMuon, sparse_optimizer
+from .pretrain_runs import (
+    CASES,
+    DENSE_MUON,
+    MUON,
+    RANKS,
+    TINY_RAMP_STEPS,
+    Job,
+    Run,
+    options_of,
+    record,
+)
 
 HELD_OUT = 0.03  # This first part of the text is for validation. Its files are a random sample.
 RATE_WARMUP = 0.1  # of the steps
@@ -48,16 +58,16 @@ class Batches:
 class Training:
     def __init__(self, job: Job, run: Run, kernels: Kernels, tokens: Any) -> None:
         self.job, self.run = job, run
-        self.is_dense, rank = run.method == DENSE, dist.get_rank()
+        self.is_dense, rank = run.is_dense, dist.get_rank()
         self.batches = Batches(tokens, run, slice(None) if self.is_dense else slice(rank, rank + 1))
         self.model: Llama = make_llama(SIZES[run.case], kernels, run.seed)
         options = options_of(run.method)
         if run.case == "tiny":
             options["ramp_steps"] = TINY_RAMP_STEPS
         self.optimizer: Any = (
-            ClippedAdamW(self.model, run.lr)
+            (ClippedMuon if run.method == DENSE_MUON else ClippedAdamW)(self.model, run.lr)
             if self.is_dense
-            else sparse_adamw(self.model, run.lr, **options)
+            else sparse_optimizer(self.model, run.lr, run.method == MUON, **options)
         )
         self.note(
             "start",
@@ -159,7 +169,7 @@ def work(job: Job) -> None:
         import torch._inductor.compile_fx  # noqa: F401 (this takes seconds, and the rank is idle)
     dist.barrier()
     if is_first:
-        train([run for run in job.remaining() if run.method == DENSE])
+        train([run for run in job.remaining() if run.is_dense])
     else:
         tokens = prepare()
     dist.barrier()

@@ -10,7 +10,18 @@ from pathlib import Path
 from ..convergence.gap_table import percent_above
 from ..convergence.table import aligned, loss_text
 from .llama_sizes import SIZES
-from .pretrain_runs import CASES, DENSE, RANKS, RESULTS, SCAPE, Curve, Run, best_dense, read_curves
+from .pretrain_runs import (
+    CASES,
+    DENSE,
+    NAMES,
+    RANKS,
+    RESULTS,
+    SCAPE,
+    Curve,
+    Run,
+    best_dense,
+    read_curves,
+)
 
 HEADER = "run", "lr", "loss", "gap", "gaps during the run, %", "seconds"
 
@@ -27,7 +38,7 @@ def sections_of(curves: Curves) -> list[Curves]:
 
 
 def name_of(run: Run) -> str:
-    return {DENSE: "dense AdamW", SCAPE: "scape"}.get(run.method, f"scape, {run.method}")
+    return NAMES.get(run.method, f"scape, {run.method}")
 
 
 def title_of(run: Run) -> str:

@@ -15,6 +15,8 @@ from .records import Record
 RESULTS = "pretrain.jsonl"
 RANKS = 4  # A step has this many micro-batches. A dense run takes them all on one rank.
 DENSE, SCAPE = "dense", "scape"
+DENSE_MUON, MUON = "dense-muon", "muon"
+NAMES = {DENSE: "dense AdamW", SCAPE: "scape", DENSE_MUON: "dense Muon", MUON: "SparseMuon"}
 # Switching one part of the recipe off would take others with it, unless they are named.
 RECIPE = {"damping": 8, "ramp_steps": 64, "delay": 1}
 ABLATIONS: dict[str, dict[str, Any]] = {
@@ -45,8 +47,12 @@ class Run(NamedTuple):
     case: str
     steps: int
     seed: int
-    method: str  # DENSE, SCAPE, or changes to scape's options: see options_of()
+    method: str  # a key of NAMES, or changes to scape's options: see options_of()
     lr: float
+
+    @property
+    def is_dense(self) -> bool:
+        return self.method in (DENSE, DENSE_MUON)
 
     def __str__(self) -> str:
         return f"{self.case} {self.method} lr={self.lr:g} seed={self.seed}"
@@ -55,7 +61,7 @@ class Run(NamedTuple):
 def options_of(method: str) -> dict[str, Any]:
     """Parses names of ABLATIONS and words such as damping=16, which are separated by commas."""
     options: dict[str, Any] = {}
-    for word in [] if method in (DENSE, SCAPE) else method.split(","):
+    for word in [] if method in NAMES else method.split(","):
         name, has_value, text = word.partition("=")
         if word in ABLATIONS:
             options = {**RECIPE, **options, **ABLATIONS[word]}
@@ -126,8 +132,8 @@ class Job(NamedTuple):
         fills in the others' rate."""
         curves = read_curves(self.out / RESULTS)
         finished = {run for run, curve in curves.items() if curve.end}
-        dense = [run for run in self.runs if run.method == DENSE and run not in finished]
-        others = [run for run in self.runs if run.method != DENSE]
+        dense = [run for run in self.runs if run.is_dense and run not in finished]
+        others = [run for run in self.runs if not run.is_dense]
         if not dense and any(not run.lr for run in others):
             if (best := best_dense(curves, others[0])) is None:
                 raise SystemExit(f"{self.out / RESULTS} has no dense run to take the rate from")

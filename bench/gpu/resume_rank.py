@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import gc
+from typing import Any
 
 import scape
 import torch
@@ -13,7 +14,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from . import records
 from .llama import Kernels, make_llama, zipf_batches
 from .llama_sizes import SIZES
-from .optimizers import sparse_adamw
+from .optimizers import sparse_optimizer
 from .pretrain_runs import TINY_RAMP_STEPS
 from .resume import DTYPES, RANKS, RESULTS, RESUMED, SAVING, UNINTERRUPTED, Job
 
@@ -27,8 +28,8 @@ def train(job: Job, run: str, dtype: str) -> None:
     lr, save_step, steps = TINY_PLAN if job.is_tiny else PLAN
     batches = zipf_batches(size, steps, ROWS, seed=dist.get_rank())
     model = make_llama(size, Kernels(), int(run == RESUMED), dtype)  # The load must replace these.
-    changes = {"ramp_steps": TINY_RAMP_STEPS} if job.is_tiny else {}
-    optimizer = sparse_adamw(model, lr, **changes)
+    changes: dict[str, Any] = {"ramp_steps": TINY_RAMP_STEPS} if job.is_tiny else {}
+    optimizer = sparse_optimizer(model, lr, **changes)
     first_step, losses = 0, []
     if run != UNINTERRUPTED:
         state = {"model": model, "optimizer": optimizer}

@@ -40,6 +40,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     add("--size", type=positive, default=suite.SIZE, help=f"million real parameters {default}")
     add("--compute-ms", type=positive, default=suite.COMPUTE_MS, help=f"of a real step {default}")
+    add("--newton-schulz-ms", type=int, default=suite.NEWTON_SCHULZ_MS, help=f"the same {default}")
     add("--targets", nargs="+", type=float, default=suite.TARGETS, help="validation losses")
     add("--jobs", type=positive, default=1, metavar="N", help=f"runs at a time {default}")
     add("--corpus", type=Path, help="a folder with four subfolders of text")
@@ -59,8 +60,13 @@ def trials_on(link: str, options: argparse.Namespace) -> list[Trial]:
     lines = options.runs or suite.RUNS.get(link, suite.RUNS[suite.FAST])
     sampled = suite.SAMPLED.get(link, {})
     steps = {run: count for line, count in sampled.items() for run in runs_of([line])}
-    real = options.size * 1e6, options.compute_ms / 1e3
-    return [Trial(run, link, *real, steps.get(run, run.steps)) for run in runs_of(lines)]
+
+    def trial_of(run: Run) -> Trial:
+        has_muon = run.muon or run.method == "muloco"
+        seconds = (options.compute_ms + has_muon * options.newton_schulz_ms) / 1e3
+        return Trial(run, link, options.size * 1e6, seconds, steps.get(run, run.steps))
+
+    return [*map(trial_of, runs_of(lines))]
 
 
 def train_all(trials: list[Trial], options: argparse.Namespace) -> list[str]:

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 
 from ..convergence.plot import STYLES, label_log_axis, save
 from .table import extrapolated
-from .trial import METHODS, Record, Trial
+from .trial import Record, Trial
 
 LOSS_RANGE = 1.0  # above the lowest loss; the first steps would flatten the rest
 
@@ -20,7 +20,7 @@ def draw_link(axes: Axes, link: str, records: dict[Trial, Record], highest: floa
     for trial in (each for each in records if each.link == link):
         is_sampled = trial.steps < trial.run.steps
         record = extrapolated(trial, records) if is_sampled else records[trial]
-        label, style = METHODS[trial.run.method], "-"
+        label, style = trial.method, "-"
         if trial.run.least_density:
             label, style = f"{label}, adaptive", ":"
         elif trial.run.wire == "ternary":
@@ -32,7 +32,7 @@ def draw_link(axes: Axes, link: str, records: dict[Trial, Record], highest: floa
         axes.plot(
             [record.seconds[steps] for steps, _ in shown],
             [loss for _, loss in shown],
-            color=STYLES[trial.run.method][2],
+            color=STYLES["muon" if trial.run.muon else trial.run.method][2],
             linestyle=style,
             label=label,
         )

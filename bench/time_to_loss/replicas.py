@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from ..convergence.peers import PEERS
 from ..convergence.peers.diloco import LocalSteps
 from ..convergence.settings import Run
+from ..convergence.shapes import hidden_matrices
 from ..convergence.workload import Workload
 from .exchange import Exchange
 from .pace import PacedModel, sleep_until
@@ -58,7 +59,8 @@ class TorchReplica(Replica):
         return self.model.late
 
     def update(self, step: int) -> bool:
-        self.optimizer.param_groups[0]["lr"] = self.run.lr_at(step)
+        for group in self.optimizer.param_groups:
+            group["lr"] = self.run.lr_at(step)
         self.optimizer.step()
         return True
 
@@ -105,7 +107,15 @@ class ScapeReplica(TorchReplica):
             residual = getattr(torch, run.residual)
             options.update(overlap_backward=True, buckets=run.buckets, residual_dtype=residual)
         options.update(self.adamw, max_grad_norm=run.clip or None, model=self.model)
-        self.optimizer = scape.SparseAdamW(self.model.parameters(), **options)
+        if not run.muon:
+            self.optimizer = scape.SparseAdamW(self.model.parameters(), **options)
+            return
+        hidden = [*zip(self.model.tensors, hidden_matrices(workload.module, workload.parameters))]
+        groups = [
+            {"params": [p for p, is_hidden in hidden if is_hidden == use], "use_muon": use}
+            for use in (True, False)
+        ]
+        self.optimizer = scape.SparseMuon(groups, momentum=run.beta1, **options)
 
     def update(self, step: int) -> bool:
         super().update(step)

@@ -16,6 +16,8 @@ FAST, SLOW = "1gbit:20ms", "100mbit:100ms"
 CHANGING = "1gbit,100mbit,1gbit:20ms"
 SIZE = 60  # million parameters
 COMPUTE_MS = 472  # 6 FLOP per parameter and token, 2^17 tokens per rank, 100 TFLOP/s
+# Five iterations take 30 FLOP per parameter and column, if all matrices are square and 768 wide.
+NEWTON_SCHULZ_MS = 14
 TARGETS = [4.0, 3.8, 3.7]
 
 SEED = "seed=5"  # No option was chosen on this seed.

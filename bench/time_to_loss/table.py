@@ -8,7 +8,7 @@ from statistics import median
 
 from ..convergence.table import aligned
 from .network import changes
-from .trial import METHODS, Record, Trial
+from .trial import Record, Trial
 
 UNSTEADY_STEPS = 2  # DDP chooses its buckets in them
 ADAPTING_STEPS = 20  # after a change of the link
@@ -46,7 +46,7 @@ def cells(trial: Trial, records: dict[Trial, Record], targets: list[float]) -> t
     settings = (words[key] for key in words if key not in ("workload", "rule", "method"))
     times = [*(time_to(target, record) for target in targets), record.seconds[-1]]
     return (
-        METHODS[trial.run.method],
+        trial.method,
         *("-" if seconds is None else f"{seconds:.0f}{mark}" for seconds in times),
         f"{record.losses[-1][1]:.3f}" if record.losses else "-",
         f"{measured.wire_bytes / trial.steps / 1e3:.1f}",

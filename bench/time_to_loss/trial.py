@@ -39,6 +39,10 @@ class Trial:
     def __str__(self) -> str:
         return f"{self.link} {self.run}"
 
+    @property
+    def method(self) -> str:
+        return "SparseMuon" if self.run.muon else METHODS[self.run.method]
+
     def path(self, folder: Path) -> Path:
         return folder / f"{self.run.method}-{digest(self)}.json"
 

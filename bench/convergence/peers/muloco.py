@@ -14,7 +14,7 @@ from .muon import LocalMuon
 class MuLoCo(DiLoCo):
     def __init__(self, run: Run, workload: Workload) -> None:
         super().__init__(run, workload)
-        self.inner = LocalMuon(run, self.weights, self.gradients, workload.shapes)
+        self.inner = LocalMuon(run, self.weights, self.gradients, workload)
         self.residual = torch.zeros_like(self.weights)
 
     def message(self) -> Message:

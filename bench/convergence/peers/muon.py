@@ -4,11 +4,13 @@
 from __future__ import annotations
 
 import math
+from itertools import compress
 
 import torch
 from torch import Tensor
 
 from ..settings import Run
+from ..shapes import hidden_matrices
 from ..workload import Workload, tensors_of
 from .dense import Dense, LocalOptimizer
 
@@ -29,16 +31,15 @@ def orthogonalized(matrices: Tensor) -> Tensor:
 
 
 class LocalMuon(LocalOptimizer):
-    """AdamW keeps the vectors, and the first and the last matrix: the embedding and the head."""
+    """AdamW keeps the vectors, the embeddings and the output layer."""
 
-    def __init__(
-        self, run: Run, weights: Tensor, gradients: Tensor, shapes: list[torch.Size]
-    ) -> None:
+    def __init__(self, run: Run, weights: Tensor, gradients: Tensor, workload: Workload) -> None:
         super().__init__(run, weights, gradients)
-        self.shapes = shapes
+        self.shapes = workload.shapes
+        self.is_hidden = hidden_matrices(workload.module, workload.parameters)
 
     def hidden(self, rows: Tensor) -> list[Tensor]:
-        return [each for each in tensors_of(rows, self.shapes) if each.dim() == 3][1:-1]
+        return list(compress(tensors_of(rows, self.shapes), self.is_hidden))
 
     def step(self, lr: float) -> None:
         decayed = self.weights * (1 - lr * self.run.weight_decay)
@@ -54,4 +55,4 @@ class Muon(Dense):
 
     def __init__(self, run: Run, workload: Workload) -> None:
         super().__init__(run, workload)
-        self.optimizer = LocalMuon(run, self.weights, self.gradients, workload.shapes)
+        self.optimizer = LocalMuon(run, self.weights, self.gradients, workload)

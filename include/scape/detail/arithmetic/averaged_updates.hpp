@@ -16,7 +16,7 @@ inline constexpr float update_scale = 0x1p-10F;
 
 //! Subtracts the ranks' mean update of tau steps from the weight. It has the arguments of a rule,
 //! and takes the place of `Rule`, whose score still selects the coordinates. For that score, m
-//! keeps the last mean update per step, in the units of a gradient.
+//! keeps the last mean update per step, in the residual's units.
 template <class Rule>
 struct averaged_updates {
   SCAPE_HOST_DEVICE SCAPE_ALWAYS_INLINE static void update(rule_scalars const& c,
@@ -24,10 +24,9 @@ struct averaged_updates {
                                                            float tau, float& m, float& /*v*/,
                                                            float& w) noexcept {
     if constexpr (requires { Rule::sanitized(u); }) u = Rule::sanitized(u);
-    auto const sum = u * c.inverse_one_minus_beta1;
     // A binding counts no step for a tensor without a gradient, so tau can be 0.
-    m = sum / select(tau == 0, 1, tau);
-    w = fmadd(-group.lr * (1 / update_scale), sum, group.decayed(w, tau));
+    m = u / select(tau == 0, 1, tau);
+    w = fmadd(-group.lr * (1 / update_scale), u * c.inverse_one_minus_beta1, group.decayed(w, tau));
   }
 };
 

@@ -82,6 +82,7 @@ nav:
       - Options and limits: docs/pytorch/reference.md
       - Parallelism: docs/pytorch/parallelism.md
       - Checkpoints: docs/pytorch/checkpoints.md
+      - docs/pytorch/muon.md
       - docs/pytorch/frameworks.md
       - Megatron-Core: docs/pytorch/megatron.md
       - torchtitan: docs/pytorch/torchtitan.md

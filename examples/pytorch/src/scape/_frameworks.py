@@ -81,7 +81,7 @@ from ._step import repeat as repeat
 from ._step.backward import displace_others
 from ._step.replica import Replica
 from ._step.sketch import Sketch
-from ._step.stop import stop_requested as stop_requested
+from ._step.stop import catch_sigterm
 from ._watch import local_clipping as local_clipping
 from ._watch.gradient_watch import GradientWatch as GradientWatch
 from ._watch.torch_guards import in_callback as in_callback
@@ -363,3 +363,23 @@ def replica_key(optimizer: SparseOptimizer) -> replica_keys.ReplicaKey:
 def gathered_parts(optimizer: SparseOptimizer) -> dict[str, Any] | None:
     """Collective. Gathers all replicas' state for this model partition on replica 0."""
     return optimizer._checkpointer.gathered_parts(0)
+
+
+# The agreed stop
+
+
+def stop_requested(optimizer: SparseOptimizer) -> bool:
+    """Returns whether any rank has had a SIGTERM. It sends nothing, and any rank may call it at any
+    time between steps.
+
+    The result turns true on all ranks after the same `optimizer.step()`, and stays true. That is
+    the first step that begins to send after the signal, skipped or not, or one later with a delay,
+    and one more on a GPU. It covers the replicas, their model-parallel ranks and `pipeline_group`.
+
+    A call on the main thread installs the handler for SIGTERM, which then no longer ends this
+    process, and calls the handler that was there before. So call it once before training too. The
+    caller saves, and exits with STOPPED_STATUS.
+    """
+    catch_sigterm()
+    training = optimizer._training
+    return (training.leader or training).health.stop_votes.is_requested()

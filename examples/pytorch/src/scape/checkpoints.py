@@ -44,8 +44,9 @@ from ._comm.lifeline import PeerError, link_of
 from ._comm.notices import announce, log
 from ._comm.side_channel import SideChannel
 from ._comm.transport import HOST
+from ._frameworks import stop_requested
 from ._step.pauses import saving
-from ._step.stop import STOPPED_STATUS, stop_requested
+from ._step.stop import STOPPED_STATUS
 from ._torch import c10d
 from ._watch.audit import listed
 from ._watch.call_order import orders_among

@@ -14,7 +14,7 @@ class SparseMuon(SparseOptimizer):
 
     Each rank orthogonalizes the momentum of its own gradients. These updates travel in place of the
     matrices' gradients, and their mean changes the weights. Keep dense Muon's learning rate.
-    See docs/muon.md in the repository.
+    See docs/pytorch/muon.md in the repository.
 
     With `model`, Muon trains the matrices of linear layers and experts, but no embedding and not
     the output layer. A group overrules that with `"use_muon": True` or `False`; vectors always get

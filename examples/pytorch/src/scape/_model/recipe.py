@@ -31,6 +31,8 @@ _OFF: dict[str, Any] = {
 }
 # Each recipe's learning rate, as a multiple of dense AdamW's.
 RATE_FACTORS = {"recommended": 1, "slow_links": 2, "adaptive": 1}
+# SparseMuon keeps dense Muon's rate. Its loss still gains from densities beyond AdamW's bound.
+_MUON_ADAPTIVE_DENSITY = 0.75
 # The sparsity warm-up of an undamped run, as docs/recipe.md recommends it.
 _UNDAMPED_SHARE, _UNDAMPED_POWER = 0.75, 0.5
 
@@ -100,6 +102,8 @@ def for_muon(options: Options) -> Options:
             "SparseMuon needs all gradients before it sends any, so it cannot have "
             "overlap_backward, buckets, a bfloat16 residual, or a trainer's own gradient buffers"
         )
+    if options.recipe == "adaptive" and options.has_chosen("density"):
+        options = replace(options, density=_MUON_ADAPTIVE_DENSITY)
     return replace(options, has_muon=True)
 
 

@@ -66,7 +66,7 @@ def resumed(
         record = {**fresh, **inferred_settings(sections, notes, options.recipe, run_length)}
     elif _names_other_recipe(options, record):
         old, new = (RATE_FACTORS.get(name or "", 1) for name in (record["recipe"], options.recipe))
-        return adopt(options, fresh), new / old
+        return adopt(options, fresh), 1 if options.has_muon else new / old
     elif record["density"] == 1 and options.density < 1 and not options.has_chosen("density"):
         # A dense run has no rule for sparsity to keep.
         record = (

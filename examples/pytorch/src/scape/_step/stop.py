@@ -11,14 +11,10 @@ import os
 import signal
 import threading
 from types import FrameType
-from typing import TYPE_CHECKING
 
 import torch
 
 from .._engine.posts import Posts
-
-if TYPE_CHECKING:
-    from ..optimizer import SparseOptimizer
 
 STOPPED_STATUS = 128 + signal.SIGTERM.value  # A shell reports this for a process that SIGTERM ends.
 
@@ -37,7 +33,7 @@ class _Handler:
             self.replaced(number, frame)
 
 
-def _catch_sigterm() -> None:
+def catch_sigterm() -> None:
     """Installs the handler, also after a framework has replaced it. Only the main thread can."""
     is_installed = isinstance(signal.getsignal(signal.SIGTERM), _Handler)
     if not is_installed and threading.current_thread() is threading.main_thread():
@@ -76,20 +72,3 @@ class StopVotes:
 
     def is_requested(self) -> bool:
         return any(self._posts.read(self._readable))
-
-
-def stop_requested(optimizer: SparseOptimizer) -> bool:
-    """Returns whether any rank has had a SIGTERM. It sends nothing, and any rank may call it at any
-    time between steps.
-
-    The result turns true on all ranks after the same `optimizer.step()`, and stays true. That is
-    the first step that begins to send after the signal, skipped or not, or one later with a delay,
-    and one more on a GPU. It covers the replicas, their model-parallel ranks and `pipeline_group`.
-
-    A call on the main thread installs the handler for SIGTERM, which then no longer ends this
-    process, and calls the handler that was there before. So call it once before training too. The
-    caller saves, and exits with STOPPED_STATUS.
-    """
-    _catch_sigterm()
-    training = optimizer._training
-    return (training.leader or training).health.stop_votes.is_requested()

@@ -19,7 +19,7 @@ from concurrent import futures
 from contextlib import suppress
 from functools import partial
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch.distributed as dist
 
@@ -31,15 +31,20 @@ from .._comm.notices import log
 from .._comm.side_channel import in_background
 from .._torch import c10d
 
-if TYPE_CHECKING:
-    from .._optimizer.training import Training
-
 STALL_SECONDS = 2.0  # A rank that has not moved on for so long uses the store.
 STORE_SECONDS = 1.0  # An error or an exit waits so long for the store.
 KEPT_STEPS = 8  # A record has the calls of so many steps. No rank gets further ahead.
 
 _orders: weakref.WeakSet[CallOrder] = weakref.WeakSet()
 os.register_at_fork(after_in_child=_orders.clear)
+
+
+class Training(Protocol):
+    """The attributes of the optimizer's Training that are read here, whose types are of higher
+    layers."""
+
+    replica: Any
+    lineage: Any
 
 
 class Record(NamedTuple):

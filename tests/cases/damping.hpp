@@ -156,8 +156,7 @@ TEST_CASE_TEMPLATE("a matrix is not damped while some of its gradients are maske
 //! The reference is the optimizer with the damped rule but without damping's passes or a delay,
 //! within serial damping.
 template <class Backend, class Ranks>
-void check_step(Ranks& ranks, int parts, sparse_optimizer_options o) {
-  auto const l = varied_layout(ranks.size());
+void check_step(Ranks& ranks, int parts, sparse_optimizer_options o, layout const& l) {
   o.ramp_steps = 2;  // with this power, both send everything until they have selected a mask
   o.ramp_power = o.lag == 2 ? 50 : 0.01;
   o.beta1 = 0.75F;
@@ -218,8 +217,9 @@ void in_each_mode(F const& f) {
 }
 
 TEST_CASE_TEMPLATE("a damped step is the plain one within serial damping", Backend, COMMUNICATORS) {
-  in_each_mode<Backend>(
-      [](auto& ranks, int parts, auto const& o) { check_step<Backend>(ranks, parts, o); });
+  in_each_mode<Backend>([](auto& ranks, int parts, auto const& o) {
+    check_step<Backend>(ranks, parts, o, varied_layout(ranks.size()));
+  });
 }
 
 template <class Backend, class T, class Ranks>
@@ -254,6 +254,15 @@ TEST_CASE_TEMPLATE("a damped run resumes bitwise, with bases, changes or a skip 
     check_resume<Backend, bfloat16>(comm, o, varied_layout(2));
     if (!Backend::cuda)  // rows of several segments and shards, which the host projects anyway
       check_resume<Backend, float>(comm, o, end_to_end({{.length = 10'000, .columns = 2500}}, 2));
+  });
+}
+
+TEST_CASE_TEMPLATE("damping leaves updates alone, and such a run resumes bitwise", Backend,
+                   COMMUNICATORS) {
+  in_each_mode<Backend>([](auto& ranks, int parts, auto const& o) {
+    if (Backend::cuda && ranks.size() % 2 == 1) return;  // An emulated device is slow.
+    check_step<Backend>(ranks, parts, o, update_layout(ranks.size()));
+    check_resume<Backend, float>(ranks, o, update_layout(ranks.size()));
   });
 }
 

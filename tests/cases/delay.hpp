@@ -17,6 +17,7 @@
 #include <vector>
 
 #include "support/backends.hpp"
+#include "support/damping_rig.hpp"
 #include "support/delay_rig.hpp"
 #include "support/hierarchical_rig.hpp"
 #include "support/raises.hpp"
@@ -136,9 +137,10 @@ TEST_CASE_TEMPLATE("a delayed step at density 1 is AdamW on gradients of older w
 }
 
 template <class Backend, class Ranks>
-void check_resume(Ranks& ranks, sparse_optimizer_options const& o) {
+void check_resume(Ranks& ranks, sparse_optimizer_options const& o,
+                  layout (*model)(int, int) = buckets::model_layout) {
   constexpr int skipped = 2;
-  auto const l = buckets::model_layout(ranks.size());
+  auto const l = model(ranks.size(), 1);
   trainer<Backend, Ranks> straight(ranks, l, o), other(ranks, l, o);
   auto const step = [](auto& r) { r.step(r.read(), r.opt.calls() == skipped ? 0 : -1); };
   for (int t = 0; t < steps; ++t) {
@@ -171,6 +173,23 @@ TEST_CASE_TEMPLATE("a resume is bitwise, with changes or a skipped step in fligh
         {.ramp_steps = 1, .max_norm = 30}};
     for (int i = 0; auto const& o : all) {
       if (!Backend::cuda || i++ == turn) check_resume<Backend>(ranks, delayed(o));
+    }
+  });
+}
+
+TEST_CASE_TEMPLATE("a delay only postpones updates, and such a run resumes bitwise", Backend,
+                   COMMUNICATORS) {
+  on_each_topology<Backend>([](auto& ranks, int turn) {
+    if (Backend::cuda && turn % 2 == 1) return;  // An emulated device is slow.
+    for (int const count : {0, 3}) {
+      if (Backend::cuda && (count == 0) != (turn == 2)) continue;
+      for (auto const& v : variants(count)) {
+        if (Backend::cuda && v.block_length == 1) continue;
+        check_against_serial<Backend>(ranks, damping::update_layout(ranks.size(), v.block_length),
+                                      v);
+      }
+      check_resume<Backend>(ranks, delayed({.ramp_steps = 1, .max_norm = 30, .buckets = count}),
+                            damping::update_layout);
     }
   });
 }

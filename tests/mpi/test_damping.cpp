@@ -2,3 +2,4 @@
 #include <scape/hierarchy/mpi.hpp>
 
 #include "cases/damping.hpp"
+#include "cases/updates.hpp"

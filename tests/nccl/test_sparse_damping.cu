@@ -12,6 +12,7 @@
 #include "cases/rate_falls.hpp"
 #include "cases/rate_jumps.hpp"
 #include "cases/shares.hpp"
+#include "cases/updates.hpp"
 #include "cases/warm_up.hpp"
 #include "support/raises.hpp"
 #include "support/runtime_calls.hpp"

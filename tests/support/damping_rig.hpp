@@ -49,6 +49,23 @@ inline layout varied_layout(int ranks) {
       ranks);
 }
 
+//! Spans that take updates, of each policy, alternate with spans that take gradients. The first
+//! element is an update.
+inline layout update_layout(int ranks, int block_length = 1) {
+  constexpr auto update = span_input::update;
+  return end_to_end(
+      {{.name = "query", .length = 900, .columns = 30, .input = update},
+       {.name = "bias", .length = 33, .policy = span_policy::always},
+       {.name = "gain", .length = 21, .policy = span_policy::always, .input = update},
+       {.name = "table", .length = 640, .columns = 20},
+       {.name = "frozen", .length = 47, .policy = span_policy::frozen, .input = update},
+       {.name = "empty"},
+       {.name = "shapeless", .length = 701, .lr_scale = 0.5F, .decay_scale = 4, .input = update},
+       {.name = "head", .length = 481, .columns = 37},
+       {.name = "odd", .length = 150, .density = 0.3, .columns = 10, .input = update}},
+      ranks, block_length);
+}
+
 //! Noise, and in each matrix a direction that is 8 times as large. No element is 0, which could be
 //! taken for a masked one.
 inline std::vector<float> sharp_gradient(layout const& l, int node, std::int64_t t) {
@@ -77,6 +94,7 @@ inline std::vector<parameter_span> single_matrices(layout const& l) {
   std::vector<parameter_span> result;
   for (auto span : l.spans()) {
     if (span.columns == 0 || span.policy == span_policy::frozen) continue;
+    if (span.input == span_input::update) continue;
     auto const end = span.offset + span.length;
     if (span.rows > 0) span.length = span.rows * span.columns;
     for (; span.offset < end; span.offset += span.length) result.push_back(span);
@@ -148,6 +166,7 @@ struct serial_damping {
     auto x = damped(after, before, true);
     for (auto const& span : l.spans()) {
       if (span.columns < 4 || span.policy == span_policy::frozen) continue;
+      if (span.input == span_input::update) continue;
       for (auto& w : std::span(x).subspan(at(span.offset), at(span.length)))
         w *= 1 - decay * span.lr_scale * span.decay_scale;
     }

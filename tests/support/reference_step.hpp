@@ -4,6 +4,7 @@
 //! @file
 //! A step of sparse optimizer-state sync as plain serial loops in double precision, for a float32
 //! wire. It shares no code with the library. Which coordinates are sent is the caller's to say.
+//! Spans that take updates are computed in float, and have the library's bits.
 
 #include <algorithm>
 #include <cmath>
@@ -29,6 +30,7 @@ struct reference_step {
   bool sparse;
   int steps = 0;
   double norm = 0;
+  bool fused = true;  //!< The backend has a fused multiply-add.
 
   reference_step(bool with_second_moment, layout const& l, sparse_optimizer_options const& o,
                  std::span<float const> weights)
@@ -56,6 +58,7 @@ struct reference_step {
     for (std::size_t j = 0; j < w.size(); ++j) {
       if (span_of(j).policy == span_policy::frozen) continue;
       ++tau[j];
+      if (span_of(j).input == span_input::update) continue;
       for (std::size_t i = 0; i < residual.size(); ++i) {
         residual[i][j] += (1 - b1) * own_clip[i] * double{gradients[i][j]} / divisor;
         if (sent[j] == 0) continue;
@@ -69,11 +72,16 @@ struct reference_step {
     double const clip = options.max_norm > 0 ? std::min(1.0, options.max_norm / norm) : 1.0;
     for (std::size_t j = 0; j < w.size(); ++j) {
       if (span_of(j).policy == span_policy::frozen) continue;
-      if (sent[j] == 0) continue;
-      auto const group = at(span_of(j).group);
-      update(j, u[j] * clip, double{a.groups.empty() ? a.lr : a.groups[group].lr},
-             double{a.groups.empty() ? a.weight_decay : a.groups[group].weight_decay});
-      tau[j] = 0;
+      auto const& span = span_of(j);
+      auto const group =
+          a.groups.empty() ? group_arguments{a.lr, a.weight_decay} : a.groups[at(span.group)];
+      auto const lr = group.lr * span.lr_scale, decay = group.weight_decay * span.decay_scale;
+      if (span.input == span_input::update) {
+        average_updates(j, gradients, sent[j] != 0, lr, decay);
+      } else if (sent[j] != 0) {
+        update(j, u[j] * clip, double{lr}, double{decay});
+      }
+      if (sent[j] != 0) tau[j] = 0;
     }
   }
 
@@ -82,7 +90,8 @@ struct reference_step {
     double square = 0;
     for (std::size_t j = 0; j < w.size(); ++j) {
       double const g = gradient[j];
-      if (span_of(j).policy != span_policy::frozen) square += g * g;
+      auto const& span = span_of(j);
+      if (span.policy != span_policy::frozen && span.input == span_input::gradient) square += g * g;
     }
     return std::sqrt(square);
   }
@@ -90,6 +99,26 @@ struct reference_step {
     return *std::ranges::find_if(spans, [&](parameter_span const& s) {
       return static_cast<std::int64_t>(j) < s.offset + s.length;
     });
+  }
+  [[nodiscard]] float multiply_add(float a, float b, double c) const {
+    return fused ? std::fma(a, b, static_cast<float>(c)) : a * b + static_cast<float>(c);
+  }
+  //! Adds each rank's update to its residual. If the element is sent, the weight takes their mean.
+  void average_updates(std::size_t j, std::span<std::vector<float> const> updates, bool is_sent,
+                       float lr, float weight_decay) {
+    constexpr float scale = 0x1p-10F;
+    double const fresh = 1 - double{options.beta1};
+    float sum = 0;
+    for (std::size_t i = 0; i < residual.size(); ++i) {
+      auto const e = multiply_add(static_cast<float>(fresh) * scale, updates[i][j], residual[i][j]);
+      sum += e;
+      residual[i][j] = is_sent ? 0 : e;
+    }
+    if (!is_sent) return;
+    auto const mean = sum * static_cast<float>(1 / static_cast<double>(residual.size()));
+    auto const decay = std::min(lr * weight_decay * static_cast<float>(tau[j]), 1.0F);
+    w[j] = multiply_add(-lr / scale, mean * static_cast<float>(1 / fresh),
+                        multiply_add(-decay, static_cast<float>(w[j]), w[j]));
   }
   void update(std::size_t j, double u, double lr, double weight_decay) {
     double const b1 = options.beta1, b2 = options.beta2, t = tau[j];

@@ -71,6 +71,7 @@ target_link_libraries(train_gpt_quick PRIVATE scape_gpt scape::scape train_gpt_s
 target_compile_definitions(train_gpt_quick PRIVATE SCAPE_EXAMPLES_QUICK)
 
 add_subdirectory(basis_rotation)
+add_subdirectory(muon)
 
 # The studies come with the examples; a short test run builds them on request.
 if(SCAPE_BUILD_TESTS AND NOT SCAPE_TEST_ALL)

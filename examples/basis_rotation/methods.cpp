@@ -53,7 +53,7 @@ matrix_step_pointer make_step(method const& how, support::tensor const& tensor,
     return std::make_unique<nadam>(tensor.length(), 0.99F, options.beta2);
   }
   if (how.kind == algorithm::muon && is_rotated(tensor)) {
-    return std::make_unique<muon>(tensor.rows, tensor.columns, options.beta1);
+    return make_muon(tensor.rows, tensor.columns, options.beta1);
   }
   scape::rotated_adam_options adam{.source = how.source,
                                    .geometry = how.geometry,
@@ -63,6 +63,10 @@ matrix_step_pointer make_step(method const& how, support::tensor const& tensor,
                                    .refresh = scape::refresh_order::before_update};
   if (how.kind != algorithm::rotated_adam || !is_rotated(tensor)) adam.dimension_limit = 0;
   return make_rotated_adam(tensor, adam);
+}
+
+matrix_step_pointer make_muon(std::int64_t rows, std::int64_t columns, float momentum) {
+  return std::make_unique<muon>(rows, columns, momentum);
 }
 
 std::unique_ptr<rotating_step> make_rotated_adam(support::tensor const& tensor,

@@ -57,6 +57,10 @@ struct step_options {
 [[nodiscard]] matrix_step_pointer make_step(method const& how, support::tensor const& tensor,
                                             step_options const& options = {});
 
+//! Returns muon.hpp's optimizer, whose matrix algebra then compiles only in methods.cpp.
+[[nodiscard]] matrix_step_pointer make_muon(std::int64_t rows, std::int64_t columns,
+                                            float momentum);
+
 //! scape::rotated_adam behind an interface, so that only methods.cpp compiles its matrix algebra.
 class rotating_step : public matrix_step {
  public:

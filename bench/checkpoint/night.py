@@ -89,6 +89,14 @@ class Job:
             time.sleep(0.05)
         return True
 
+    def wait_for_step(self, number: int, seconds: float = PATIENCE_SECONDS) -> None:
+        end = time.monotonic() + seconds
+        self.wait_until(
+            lambda: (
+                time.monotonic() > end or any(s.value >= number for s in self.events("step")[-1:])
+            )
+        )
+
     def finish(self) -> None:
         """Waits for as long as the job takes steps."""
         since = time.time()
@@ -164,13 +172,8 @@ def disturb(job: Job, args: argparse.Namespace) -> list[Fault]:
     if args.wipe:
         kinds.insert(choices.randint(len(kinds) // 2, len(kinds)), "wipe")
     for i, kind in enumerate(kinds, 1):
-        due = i * STEPS_PER_FAULT
-
-        def is_due(due: int = due) -> bool:
-            return any(step.value >= due for step in job.events("step")[-1:])
-
-        job.wait_until(is_due)
-        time.sleep(choices.uniform(0, 1))
+        job.wait_for_step(due := i * STEPS_PER_FAULT)
+        job.wait_for_step(due + 3, choices.uniform(0, 1))  # A fault may also strike a save.
         if job.events("weights") or job.events("step")[-1].value > args.steps - 4:
             sys.exit(f"the job has ended after {i - 1} faults; try another seed")
         print(f"{kind} after step {job.events('step')[-1].value}", flush=True)

@@ -9,7 +9,7 @@ import secrets
 import sys
 import time
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import chain
@@ -171,14 +171,15 @@ class Checkpoints:
         self._back_to: int | None = None
         self._seen: Listing | None = None
         self._may_begin = self._may_spread = False
-        self._leader: SparseOptimizer | None = None
+        self._unhook: Callable[[], object] = lambda: None
         self._follow(state)
 
     def _follow(self, state: Mapping[str, Any]) -> None:
         self._given, first = state, State(state)
-        if first.leader is not None and first.leader is not self._leader:
+        self._unhook()
+        if first.leader is not None:
             hook = first.leader.register_step_post_hook(partial(_note_step, self._throttle))
-            weakref.finalize(self, hook.remove)
+            self._unhook = weakref.finalize(self, hook.remove)
         self._leader = first.leader
         # A model may begin with infinite weights, such as masking scores.
         self._nonfinite = first.nonfinite()

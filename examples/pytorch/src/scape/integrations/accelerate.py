@@ -505,6 +505,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             self._until_stop = None
             self.save_state(self._folders[-1] if self._folders else None)
 
+    def free_memory(self, *objects: Any) -> Any:
+        self._checkpoints.follow(())
+        return super().free_memory(*objects)
+
     def end_training(self) -> None:
         """Applies any pending delayed weight update, then ends the run as Accelerate does."""
         for prepared in self._prepared_optimizers():

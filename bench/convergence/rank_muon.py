@@ -14,6 +14,8 @@ from .settings import Run
 from .shapes import hidden_matrices
 from .workload import Workload, tensors_of
 
+SPARSE_LOOK_AHEAD = 0.375  # The direction has at least this much of the newest gradient.
+
 
 class RankMuon:
     def __init__(self, run: Run, workload: Workload) -> None:
@@ -26,7 +28,8 @@ class RankMuon:
         hidden = [*compress(tensors_of(gradients, self.shapes), self.is_hidden)]
         norms = torch.stack([each.norm(dim=(1, 2)) for each in hidden]).norm(dim=0)
         clip = ((self.run.clip or math.inf) / norms).clamp(max=1)[:, None, None]
+        look_ahead = max(1 - self.run.beta1, SPARSE_LOOK_AHEAD * (self.run.density < 1))
         for gradient, momentum in zip(hidden, self.momenta):
             momentum.lerp_(gradient.mul_(clip), 1 - self.run.beta1)
-            update = orthogonalized(gradient.lerp(momentum, self.run.beta1))
+            update = orthogonalized(momentum.lerp(gradient, look_ahead))
             torch.mul(update, ADAMW_RMS * math.sqrt(max(update.shape[1:])), out=gradient)

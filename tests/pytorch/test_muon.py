@@ -89,7 +89,8 @@ def newton_schulz(x):
 class Reference:
     """One process takes the steps of all nodes. A node is a list of micro-batches."""
 
-    def __init__(self, model, max_norm=math.inf):
+    def __init__(self, model, max_norm=math.inf, look_ahead=0.05):
+        self.look_ahead = look_ahead
         self.model, self.max_norm, self.momenta = copy.deepcopy(model), max_norm, {}
         self.hidden = [self.model.get_parameter(name) for name in HIDDEN]
         self.others = [p for name, p in self.model.named_parameters() if name not in HIDDEN]
@@ -106,7 +107,7 @@ class Reference:
             for i, gradient in enumerate(gradients):
                 momentum = self.momenta.setdefault((number, i), torch.zeros_like(gradient))
                 momentum.lerp_(clip * gradient, 0.05)
-                updates[i] += share * newton_schulz((clip * gradient).lerp(momentum, 0.95))
+                updates[i] += share * newton_schulz(momentum.lerp(clip * gradient, self.look_ahead))
         with torch.no_grad():
             for p, update in zip(self.hidden, updates):
                 p.mul_(1 - RATE * DECAY).sub_(update, alpha=RATE * 0.2 * max(p.shape) ** 0.5)
@@ -137,6 +138,20 @@ def test_it_averages_the_nodes_own_updates(ranks, size, per_node, max_norm, scal
     weights, held = zip(*ranks(size, against_the_reference, per_node, max_norm, scale))
     assert all(each == weights[0] for each in weights)
     assert sorted(name for own in held[:per_node] for name in own) == [*HIDDEN]
+
+
+def look_further():
+    # So long a warm-up still sends every element in these steps.
+    model, optimizer = make(density=0.5, wire="float32", ramp_steps=10**7)
+    reference = Reference(model, look_ahead=0.375)
+    train(model, optimizer, range(3))
+    for step in range(3):
+        reference.step(step, [[0]])
+    expect_close(model, reference.model)
+
+
+def test_a_sparse_run_looks_further_ahead(ranks):
+    ranks(1, look_further)
 
 
 def with_unequal_shares():

@@ -4,7 +4,6 @@
 from collections.abc import Iterable
 from typing import Any, Literal
 
-from ._model.hidden import MuonSettings
 from .optimizer import SparseOptimizer
 
 
@@ -27,7 +26,8 @@ class SparseMuon(SparseOptimizer):
         eps: AdamW's.
         weight_decay: decoupled, for both rules. torch.optim.Muon has 0.1 by default.
         momentum: as in torch.optim.Muon, like the next three.
-        nesterov: whether the direction looks one step ahead.
+        nesterov: whether the direction looks ahead. Below a density of 1 it looks further, so that
+            the step's gradient has a weight of at least 3/8.
         ns_coefficients: those of the Newton-Schulz polynomial.
         ns_steps: the number of Newton-Schulz iterations.
         adjust_lr_fn: "match_rms_adamw" gives an update the typical size of AdamW's, so that one
@@ -60,8 +60,14 @@ class SparseMuon(SparseOptimizer):
         | None = "match_rms_adamw",
         **options: Any,
     ) -> None:
-        values = momentum, nesterov, ns_coefficients, ns_steps, adjust_lr_fn
-        self._muon_defaults = dict(zip(MuonSettings._fields, values), use_muon=None)
+        self._muon_defaults = {
+            "momentum": momentum,
+            "nesterov": nesterov,
+            "ns_coefficients": ns_coefficients,
+            "ns_steps": ns_steps,
+            "adjust_lr_fn": adjust_lr_fn,
+            "use_muon": None,
+        }
         super().__init__(params, lr, betas, eps, weight_decay, **options)
 
 

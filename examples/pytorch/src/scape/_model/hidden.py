@@ -15,20 +15,25 @@ from .parameters import Parameter
 ADJUSTMENTS = "match_rms_adamw", "original", "spectral_unclamped"
 # These modules' parameters of two or more dimensions are linear maps. So are those of "...Experts".
 _LINEAR_LAYERS = {"Linear", "Conv1D", "MultiheadAttention", "RNNBase", "RNNCellBase"}
+# An update that waits in the residual is late, and is averaged with its successors. A direction
+# with more of the newest gradient offsets both. The sparse AdamW's rule has the same weight.
+_SPARSE_LOOK_AHEAD = 0.375
 _USE_ADAMW = 'give it to a group with "use_muon": False'
 
 
 class MuonSettings(NamedTuple):
-    """A parameter group's options for Muon, which `SparseMuon` documents."""
+    """A parameter group's options for Muon, which `SparseMuon` documents, and whether its density
+    is below 1."""
 
     momentum: float
     nesterov: bool
     ns_coefficients: tuple[float, ...]
     ns_steps: int
     adjust_lr_fn: str
+    is_sparse: bool
 
     @staticmethod
-    def of(group: Mapping[str, Any]) -> "MuonSettings":
+    def of(group: Mapping[str, Any], is_sparse: bool = False) -> "MuonSettings":
         """Raises TypeError or ValueError if an option is invalid."""
         if not 0 <= (momentum := real_number("momentum", group["momentum"])) < 1:
             raise ValueError(f"momentum is {momentum}, expected a number from 0 to below 1")
@@ -41,7 +46,13 @@ class MuonSettings(NamedTuple):
         if group["use_muon"] not in (None, True, False):
             raise ValueError(f"use_muon is {group['use_muon']!r}, expected True, False or None")
         steps = whole_number("ns_steps", group["ns_steps"], 0, 99)
-        return MuonSettings(momentum, bool(group["nesterov"]), coefficients, steps, adjustment)
+        nesterov = bool(group["nesterov"])
+        return MuonSettings(momentum, nesterov, coefficients, steps, adjustment, is_sparse)
+
+    def look_ahead(self) -> float:
+        """Returns the weight of the step's gradient in the direction, beside the new momentum."""
+        least = _SPARSE_LOOK_AHEAD if self.is_sparse else 0
+        return max(1 - self.momentum, least) if self.nesterov else 0
 
     def scale(self, rows: int, columns: int) -> float:
         """Returns the factor of an orthogonalized matrix of this shape, as in torch.optim.Muon."""

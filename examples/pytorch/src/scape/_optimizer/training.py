@@ -598,7 +598,7 @@ class Training:
         settings = [group._replace(lr=group.lr * lr_scale) for group in self.settings()]
         self._check_groups()
         if self.options.has_muon:
-            self.replica.muon.follow(self.optimizer.param_groups)
+            self.replica.muon.follow(self.optimizer.param_groups, settings)
         self._warn_of_early_delay()
         if (leader := self.leader) is not None and leader.replica.delays() != self.replica.delays():
             raise RuntimeError(

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from .._comm.collectives import objects_of, sum_over
 from .._comm.communicator import Communicator, as_bytes, explain_errors
 from .._engine.parameter_set import ParameterSet
+from .._model.groups import Settings
 from .._model.hidden import MuonSettings
 from .._model.parameters import Parameter
 from .._torch import internals
@@ -51,10 +52,10 @@ class LocalMuon:
             if rank == replicas.rank % self._node_size:
                 self.own[p.name] = p
 
-    def follow(self, groups: Sequence[Mapping[str, Any]]) -> None:
+    def follow(self, groups: Sequence[Mapping[str, Any]], settings: Sequence[Settings]) -> None:
         """Reads the groups' options for the next step. Raises TypeError or ValueError for an
         invalid one, or if a group wants to move a parameter between Muon and AdamW."""
-        self._settings = [*map(MuonSettings.of, groups)]
+        self._settings = [MuonSettings.of(g, each.density < 1) for g, each in zip(groups, settings)]
         for p in (p for each in self._sets for p in each.parameters if p.listed):
             wanted = groups[p.group]["use_muon"]
             if (

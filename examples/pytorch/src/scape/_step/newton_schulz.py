@@ -47,7 +47,7 @@ def updates_of(
     for (shape, settings), indices in alike.items():
         count = max(_BATCH_ELEMENTS[factor.device.type] // shape.numel(), 1)
         # This is the weight of the old momentum in the direction.
-        old = settings.momentum**2 if settings.nesterov else settings.momentum
+        old = settings.momentum * (1 - settings.look_ahead())
         for batch in (indices[first : first + count] for first in range(0, len(indices), count)):
             x = torch.cat([matrices[i].gradient.reshape(shape) for i in batch]).float()
             x.mul_(factor).lerp_(torch.cat([matrices[i].momentum for i in batch]), old)

@@ -73,6 +73,7 @@ void test_refused_creation(c_rank const* self) {
   SCAPE_REFUSED_WITH(t[2].rows += 1, "'up' and 'down' overlap");
   SCAPE_REFUSED_WITH(t[2].first_moment = negative, "adamw_steps is 0");
   SCAPE_REFUSED_WITH(s.adamw_steps = 5, "of tensor 'embedding' is NULL");
+  SCAPE_REFUSED_WITH((give_moments(&s, t), t[2].takes_updates = true), "'up' takes updates");
   SCAPE_REFUSED_WITH((give_moments(&s, t), t[2].first_moment = infinite), "an Inf");
   SCAPE_REFUSED_WITH((give_moments(&s, t), t[2].second_moment = negative), "negative");
   SCAPE_REFUSED_WITH((give_moments(&s, t), t[2].master_weights = negative), "SCAPE_BFLOAT16");

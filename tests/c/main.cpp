@@ -44,6 +44,9 @@ void run_tests(c_rank const* self, std::string const& root) {
   test_bits_of_cpp(self, settings, begin("no warm-up").c_str());
   test_resumed_warm_up(self, /*ranks_per_node=*/1, begin("resumed without a warm-up").c_str());
   test_resumed_warm_up(self, /*ranks_per_node=*/2, begin("resumed on nodes").c_str());
+  auto with_updates = *self;
+  with_updates.up_takes_updates = true;
+  test_bits_of_cpp(&with_updates, settings, begin("updates").c_str());
   test_wrapper_checkpoint(self, begin("the wrapper's checkpoint").c_str());
   settings.ranks_per_node = 2;
   test_bits_of_cpp(self, settings, begin("hierarchy").c_str());
@@ -148,13 +151,13 @@ int run_ranks(std::string const& folder) {
   };
   std::vector<std::jthread> threads;
   for (int rank = 0; auto* const comm : comms)
-    threads.emplace_back(on_device, c_rank{comm, nullptr, rank++, nullptr, nullptr});
+    threads.emplace_back(on_device, c_rank{comm, nullptr, rank++, nullptr, nullptr, false});
   return 0;
 }
 #else
 int run_ranks(std::string const& folder) {
   std::vector<float> weights(model_length), gradient(model_length);
-  c_rank self{MPI_COMM_WORLD, 0, weights.data(), gradient.data()};
+  c_rank self{MPI_COMM_WORLD, 0, weights.data(), gradient.data(), false};
   int provided = 0;
   MPI_Init_thread(nullptr, nullptr, MPI_THREAD_MULTIPLE, &provided);
   MPI_Comm_rank(MPI_COMM_WORLD, &self.rank);

@@ -17,7 +17,7 @@
 namespace scape::testing::c_reference {
 
 //! The spans in the order of the forward pass. Their offsets are those of the trainer's array.
-std::vector<parameter_span> spans_in_array() {
+std::vector<parameter_span> spans_in_array(bool up_takes_updates) {
   constexpr std::int64_t matrix = std::int64_t{hidden} * width;
   std::vector<parameter_span> spans = {{.length = norm_at, .columns = width}};
   for (std::int64_t l = 0; l < layers; ++l) {
@@ -25,7 +25,10 @@ std::vector<parameter_span> spans_in_array() {
                      .length = width,
                      .policy = span_policy::always,
                      .group = 1});
-    spans.push_back({.offset = up_at + l * matrix, .length = matrix, .columns = width});
+    spans.push_back({.offset = up_at + l * matrix,
+                     .length = matrix,
+                     .columns = width,
+                     .input = up_takes_updates ? span_input::update : span_input::gradient});
     spans.push_back(
         {.offset = down_at + l * matrix, .length = matrix, .columns = width, .transposed = true});
   }
@@ -50,10 +53,11 @@ sparse_optimizer_options options_of(scape_settings const& s) {
 }
 
 template <class Real, class Ranks>
-void train(Ranks& ranks, scape_settings const& s, int rank, void* result, scape_report* last) {
+void train(Ranks& ranks, scape_settings const& s, c_rank const& self, void* result,
+           scape_report* last) {
   std::vector<Real> weights(model_length), gradient(model_length);
   std::vector<std::span<Real>> tensors, gradients;
-  auto spans = spans_in_array();
+  auto spans = spans_in_array(self.up_takes_updates);
   for (std::int64_t offset = 0; auto& span : spans) {
     tensors.emplace_back(weights.data() + span.offset, span.length);
     gradients.emplace_back(gradient.data() + span.offset, span.length);
@@ -77,7 +81,7 @@ void train(Ranks& ranks, scape_settings const& s, int rank, void* result, scape_
   }
   auto const report = opt.deliver(tensors);
   opt.synchronize();
-  if (ranks.rank() != rank) return;
+  if (ranks.rank() != self.rank) return;
   std::memcpy(result, weights.data(), sizeof(Real) * weights.size());
   last->gradient_norm = report.gradient_norm;
   last->bytes_received = report.bytes.total();
@@ -86,14 +90,15 @@ void train(Ranks& ranks, scape_settings const& s, int rank, void* result, scape_
 }  // namespace scape::testing::c_reference
 
 // To keep the build short, only a hierarchy takes bfloat16.
-void train_in_cpp(scape_settings const* settings, int rank, void* weights, scape_report* last) {
+void train_in_cpp(scape_settings const* settings, c_rank const* self, void* weights,
+                  scape_report* last) {
   using scape::testing::c_reference::train;
   auto const& s = *settings;
   scape::run_threads(rank_count, [&](scape::thread_communicator& comm) {
-    if (s.ranks_per_node == 1) return train<float>(comm, s, rank, weights, last);
+    if (s.ranks_per_node == 1) return train<float>(comm, s, *self, weights, last);
     bool const one_machine = s.ranks_per_node == SCAPE_DETECT_NODES;
     auto nodes = scape::make_hierarchy(comm, one_machine ? rank_count : s.ranks_per_node);
-    if (s.dtype == SCAPE_FLOAT32) return train<float>(nodes, s, rank, weights, last);
-    train<scape::bfloat16>(nodes, s, rank, weights, last);
+    if (s.dtype == SCAPE_FLOAT32) return train<float>(nodes, s, *self, weights, last);
+    train<scape::bfloat16>(nodes, s, *self, weights, last);
   });
 }

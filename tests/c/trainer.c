@@ -75,6 +75,7 @@ void list_tensors(c_rank const* self, scape_format dtype, scape_tensor* tensors)
   tensors[2] = (scape_tensor)SCAPE_TENSOR("up", all + up_at * bytes, layers, hidden, width);
   tensors[3] = (scape_tensor)SCAPE_TENSOR("down", all + down_at * bytes, layers, hidden, width);
   tensors[4] = (scape_tensor)SCAPE_TENSOR("head", all + head_at * bytes, 1, classes, width);
+  tensors[2].takes_updates = self->up_takes_updates;
   tensors[3].transposed = true;
   tensors[4].undamped = true;
   tensors[4].lr_scale = 0.5F;
@@ -176,7 +177,7 @@ void test_bits_of_cpp(c_rank const* self, scape_settings settings, char const* f
   unsigned char weights[sizeof(float) * model_length];
   scape_report want = SCAPE_REPORT_INITIALIZER;
   settings.gradient_divisor = 2;
-  train_in_cpp(&settings, self->rank, weights, &want);
+  train_in_cpp(&settings, self, weights, &want);
   for (int64_t first_step = 0; first_step <= saved_steps; first_step += saved_steps) {
     scape_report const last = train(self, &settings, folder, first_step);
     expect_true(memcmp(self->weights, weights, model_length * bytes_of(settings.dtype)) == 0,

@@ -36,6 +36,7 @@ typedef struct {
 #endif
   int rank;
   void *weights, *gradient;  //!< Each has room for a model of floats, which the host can access.
+  bool up_takes_updates;     //!< What the trainer passes for the stack `up` is an update.
 } c_rank;
 
 // Defined in main.cpp, and for the backends with a transport in transports.cpp.
@@ -54,7 +55,8 @@ void expect_warnings(c_rank const* self, int count, char const* part_of_message)
 void damage_file(char const* folder, char const* part_of_name, bool removes);
 
 // Defined in reference.cpp. It trains as train() does, with the C++ optimizer on threads.
-void train_in_cpp(scape_settings const* settings, int rank, void* weights, scape_report* last);
+void train_in_cpp(scape_settings const* settings, c_rank const* self, void* weights,
+                  scape_report* last);
 
 // Defined in trainer.c.
 void expect_true(bool holds, char const* what);

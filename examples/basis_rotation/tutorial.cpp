@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! @file
-//! Four ranks train four matrices with rotated Adam, and send 30 % of gradients and updates in 4
-//! bits. They save a checkpoint halfway; a second job resumes it and ends with the same bits.
+//! Four ranks train four matrices, each with its own rotated Adam, and send 30 % of the updates in
+//! 4 bits. They save a checkpoint halfway; a second job resumes it and ends with the same bits.
 
 #include <algorithm>
 #include <array>
@@ -10,12 +10,14 @@
 #include <exception>
 #include <random>
 #include <scape/comm/threads.hpp>
+#include <scape/optim/adamw.hpp>
+#include <scape/optim/make_optimizer.hpp>
+#include <span>
 #include <sstream>
 #include <stdexcept>
 #include <vector>
 
 #include "basis_rotation/methods.hpp"
-#include "basis_rotation/sparse_matrix_optimizer.hpp"
 
 namespace {
 
@@ -45,31 +47,54 @@ float backward(std::vector<float> const& weights, std::vector<float>& gradient, 
   return loss;
 }
 
-//! One rank of a job. Returns its final weights.
-std::vector<float> train(scape::thread_communicator& comm, std::iostream& checkpoint, bool resume) {
-  // Shards end at tensor boundaries, so a rank owns whole matrices and makes their optimizers.
-  std::vector<scape::parameter_span> const tensors = {
-      {"q", 0, area}, {"k", area, area}, {"v", 2 * area, area}, {"out", 3 * area, area}};
-  auto const make = [&](std::size_t i) {
-    return basis_rotation::make_rotated_adam({tensors[i].name, tensors[i].offset, side, side},
-                                             {.refresh_interval = 10});
-  };
-  basis_rotation::sparse_matrix_optimizer<scape::thread_communicator> optimizer(
-      {}, comm, tensors, make, {.density = 0.3, .ramp_steps = steps / 4});
+//! A rank's part of a checkpoint. A real job writes it to binary files.
+struct checkpoint {
+  std::stringstream optimizers;
+  std::vector<float> weights;
+};
 
-  std::vector<float> weights(parameters), gradient(parameters);
+//! One rank of a job. Returns its final weights.
+std::vector<float> train(scape::thread_communicator& comm, checkpoint& saved, bool resume) {
+  // Each rank has an optimizer of its own for every matrix, and scape averages their updates.
+  std::vector<scape::parameter_span> tensors;
+  std::vector<basis_rotation::matrix_step_pointer> rotated;
+  for (auto const* const name : {"q", "k", "v", "out"}) {
+    auto const offset = static_cast<std::int64_t>(tensors.size() * area);
+    tensors.push_back(
+        {.name = name, .offset = offset, .length = area, .input = scape::span_input::update});
+    rotated.push_back(
+        basis_rotation::make_rotated_adam({name, offset, side, side}, {.refresh_interval = 10}));
+  }
+  scape::layout const layout(parameters, comm.size(), tensors);
+  auto optimizer =
+      scape::make_optimizer<scape::adamw>(comm, layout, {.density = 0.3, .ramp_steps = steps / 4});
+
+  std::vector<float> weights(parameters), gradient(parameters), update(parameters);
   std::mt19937 same_on_all_ranks(1);  // NOLINT(bugprone-random-generator-seed)
   for (auto& w : weights) w = std::normal_distribution<float>()(same_on_all_ranks);
   float const first_loss = backward(weights, gradient, 0, comm.rank());
 
-  if (resume) optimizer.load(checkpoint, weights);  // on all ranks, or on none
+  if (resume) {  // on all ranks, or on none
+    optimizer.load(saved.optimizers);
+    for (auto const& adam : rotated) adam->load_state(saved.optimizers);
+    weights = saved.weights;
+  }
   for (auto step = optimizer.calls(); step < steps; ++step) {
     float const loss = backward(weights, gradient, step, comm.rank());
     if (comm.rank() == 0 && !resume && step % 20 == 0) {
       std::printf("step %3d  loss %.5f\n", static_cast<int>(step), loss);
     }
-    optimizer.step(weights, gradient, {.lr = 0.2F * (1 - static_cast<float>(step) / steps)});
-    if (!resume && optimizer.calls() == steps / 2) optimizer.save(checkpoint, weights);
+    std::ranges::fill(update, 0.0F);  // A step from zero at the rate -1 yields the update.
+    for (std::size_t i = 0; i < rotated.size(); ++i) {
+      rotated[i]->step(std::span(update).subspan(i * area, area),
+                       std::span(gradient).subspan(i * area, area), /*lr=*/-1);
+    }
+    optimizer.step(weights, update, {.lr = 0.2F * (1 - static_cast<float>(step) / steps)});
+    if (!resume && optimizer.calls() == steps / 2) {
+      optimizer.save(saved.optimizers);
+      for (auto const& adam : rotated) adam->save_state(saved.optimizers);
+      saved.weights = weights;
+    }
   }
   optimizer.synchronize();
 
@@ -83,9 +108,9 @@ std::vector<float> train(scape::thread_communicator& comm, std::iostream& checkp
 
 int main() try {
   scape::run_threads(ranks, [](scape::thread_communicator& comm) {
-    std::stringstream checkpoint;  // in a real job, a binary file for each rank
-    auto const uninterrupted = train(comm, checkpoint, false);
-    if (train(comm, checkpoint, true) != uninterrupted) {
+    checkpoint saved;
+    auto const uninterrupted = train(comm, saved, false);
+    if (train(comm, saved, true) != uninterrupted) {
       throw std::runtime_error("the resumed job has other weights");
     }
   });

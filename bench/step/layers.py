@@ -7,7 +7,8 @@ backward pass; the other peers add synchronization, clipping and AdamW. DDP uses
 gradient_as_bucket_view, clip_grad_norm_ and fused AdamW; "ddp-bf16" adds the bfloat16 hook, and
 "ddp-zero" shards AdamW's state (ZeRO-1). With bfloat16 weights, "ddp" has bfloat16 moments, and
 "ddp-masters" keeps float32 moments and master weights, as scape does. scape runs at 10 % density.
-"ddp-defaults" has no bucket views, like the README's script.
+"ddp-defaults" has no bucket views, like the README's script. "ddp-muon" has torch's Muon, and
+scape's option muon=True takes SparseMuon.
 
 Steps run back to back, so work that one leaves running delays the next. Memory includes weights and
 gradients. On CPUs, ranks pinned to one core each communicate over gloo. On GPUs, ranks communicate
@@ -42,7 +43,7 @@ import torch.distributed as dist
 from scape._step.division import divide
 
 from . import memory, peers
-from .peers import DDP, DEFAULTS, DIVIDED, HOOK, MASTERS, SCAPE, ZERO
+from .peers import DDP, DEFAULTS, DIVIDED, HOOK, MASTERS, MUON, SCAPE, ZERO
 from .table import ALONE, Ramp
 from .timing import time_steps
 from .workload import Peer, Run, Workload
@@ -126,7 +127,7 @@ def pass_early_steps(
 
 
 class Layers(Workload):
-    kinds = (ALONE, DDP, DEFAULTS, HOOK, MASTERS, ZERO, DDP + DIVIDED, HOOK + DIVIDED, SCAPE)
+    kinds = (ALONE, DDP, DEFAULTS, HOOK, MASTERS, ZERO, MUON, DDP + DIVIDED, HOOK + DIVIDED, SCAPE)
     imports = ("torch.distributed.optim",)
 
     def __init__(self, args: argparse.Namespace) -> None:

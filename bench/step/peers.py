@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The peers that train any torch.nn.Module with clipping and AdamW."""
+"""The peers that train any torch.nn.Module with clipping, and AdamW or Muon."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from .workload import Peer
 
 MAX_NORM = 1.0
 DDP, DEFAULTS, HOOK, MASTERS, SCAPE = "ddp", "ddp-defaults", "ddp-bf16", "ddp-masters", "scape"
-ZERO = "ddp-zero"
+ZERO, MUON = "ddp-zero", "ddp-muon"
 DIVIDED = "-divided"  # ends the name of a dense peer whose batch is divided by the ranks' speeds
-KINDS = (ALONE, DDP, DEFAULTS, HOOK, MASTERS, ZERO, SCAPE)
+KINDS = (ALONE, DDP, DEFAULTS, HOOK, MASTERS, ZERO, MUON, SCAPE)
 
 
 @dataclass
@@ -40,6 +40,8 @@ def dense(model: torch.nn.Module, method: str, bucket_mib: int | None) -> Traini
     masters = [p.detach().float() for p in weights] if method == MASTERS else []
     if method == ZERO:
         optimizer = ZeroRedundancyOptimizer(weights, torch.optim.AdamW, fused=True)
+    elif method == MUON:
+        optimizer = torch.optim.Muon(weights)
     else:
         optimizer = torch.optim.AdamW(masters or weights, fused=True)
     for master in masters:
@@ -69,5 +71,9 @@ def training_of(
         return dense(model, peer.kind.removesuffix(DIVIDED), ddp_bucket_mib)
     options = {"max_grad_norm": MAX_NORM, **sparse, **peer.options}
     options.pop("divided", None)  # the workload reads it
-    optimizer = scape.SparseAdamW(model.parameters(), model=model, **options)
+    if options.pop("muon", False):
+        groups = [{"params": [*model.parameters()], "use_muon": True}]
+        optimizer = scape.SparseMuon(groups, model=model, **options)
+    else:
+        optimizer = scape.SparseAdamW(model.parameters(), model=model, **options)
     return Training(model, optimizer, optimizer.step)

@@ -26,7 +26,7 @@ def over_ranks(value: float, device: torch.device) -> list[float]:
 
 def report_of(run: Run) -> dict[str, float]:
     """scape's. Without a delay it waits for the work that the last step left running."""
-    sparse = isinstance(run.optimizer, (scape.SparseAdamW, scape.SparseAdamS))
+    sparse = isinstance(run.optimizer, (scape.SparseAdamW, scape.SparseMuon))
     return dict(run.optimizer.report()) if run.optimizer and sparse else {}
 
 

@@ -103,6 +103,11 @@ def test_a_methods_limit_is_dense_training(library, rule, limit):
     assert_near(trained(library, f"rule={rule} {limit}")[0], dense)
 
 
+def test_the_limit_of_sparse_muon_is_dense_muon(library):
+    dense, _ = trained(library, "method=muon clip=0")
+    assert_near(trained(library, "muon=1 ranks=1 density=1 wire=float32 clip=0")[0], dense)
+
+
 @pytest.mark.parametrize("settings", ["method=dense", "method=dense rule=adams", "", "buckets=2"])
 def test_an_interrupted_run_goes_on_with_the_same_bits(library, tmp_path, settings):
     def interrupt(status):

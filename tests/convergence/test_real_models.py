@@ -31,9 +31,10 @@ WORDS = [*SPECIAL.values(), *(f"w{number}" for number in range(200)), *SENTINELS
 NEOX = transformers.GPTNeoXConfig(
     hidden_size=16, intermediate_size=16, num_hidden_layers=1, num_attention_heads=1
 )
+GPT2 = transformers.GPT2Config(n_embd=16, n_layer=1, n_head=1)
 CONFIGS = {
     **dict.fromkeys(("pythia_14m", "pythia_70m", "new_pythia"), NEOX),
-    "distilgpt2_lora": transformers.GPT2Config(n_embd=16, n_layer=1, n_head=1),
+    **dict.fromkeys(("distilgpt2_lora", "new_gpt2"), GPT2),
     "t5_small": transformers.T5Config(d_model=16, d_kv=16, d_ff=16, num_layers=1, num_heads=1),
     "distilbert": transformers.DistilBertConfig(dim=16, hidden_dim=16, n_layers=1, n_heads=1),
 }
@@ -70,7 +71,9 @@ def corpus_of(documents):
 @pytest.fixture
 def set_up(folders, monkeypatch, tmp_path):
     for name, folder in folders.items():
-        monkeypatch.setitem(REAL_MODELS, name, replace(REAL_MODELS[name], name=str(folder)))
+        monkeypatch.setitem(
+            REAL_MODELS, name, replace(REAL_MODELS[name], name=str(folder), config=())
+        )
     for objective in OBJECTIVES.values():
         monkeypatch.setattr(objective, "held_out_rows", 16)
     monkeypatch.setattr(real_language.RealLanguage, "validation_rows", 2)

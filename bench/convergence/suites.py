@@ -21,6 +21,7 @@ RECOMMENDED_SLOW_LINK = f"{RECOMMENDED} damping=16 wire=ternary block_length=16 
 # On a steady link, `adaptive` keeps one density. Only bench.time_to_loss has a link to follow.
 ADAPTIVE_FORMAT = f"{RECOMMENDED} ramp_length=16 wire=ternary block_length=16"
 ADAPTIVE = f"{ADAPTIVE_FORMAT} density=0.25 least_density=0.046875"
+ADAPTIVE_MUON = f"{ADAPTIVE} density=0.75 muon=1"
 DAMPED_TERNARY = "damping=8 delay=1 ramp=0 wire=ternary block_length=16"
 DENSE_DAMPED = "damping=8 ramp=0 density=1 wire=float32"
 SPARSE_GPT = f"workload=train_gpt density=0.01 {WARM_UP}"
@@ -123,6 +124,13 @@ def against_dense(settings: str, *models: Model, rate_factor: float = 1) -> list
     return [line for pair in pairs for line in pair]
 
 
+def muon_and_adamw(model: Model, muon_rate: float) -> list[str]:
+    """Both optimizers, dense and sparse, each at its best dense rate."""
+    muon = replace(model, rate=muon_rate)
+    sparse = [model.line(RECOMMENDED), muon.line(f"{RECOMMENDED} muon=1")]
+    return [*model.rate_search("dense"), *muon.rate_search("muon"), *sparse]
+
+
 def at_rate(factor: float, *models: Model) -> list[str]:
     """Dense AdamW and the recommended settings, both at `factor` times each model's best rate."""
     return against_dense(RECOMMENDED, *(replace(each, rate=factor * each.rate) for each in models))
@@ -136,7 +144,15 @@ PRETRAINED = Model(DISTILGPT2, 4e-4, seeds="1")
 SKEWED = replace(SMALL.changed("ranks=16 skew=1"), seeds="2")
 WORKLOADS = {name: Model(f"workload={name}", rate) for name, rate in BEST_RATES.items()}
 VARIANTS = ("beta2=0.999", "weights=bfloat16")
-SMALL_MUON = Model(SMALL_LLAMA, 1.2e-2)
+SHORT_SMALL = Model(f"{SMALL_LLAMA} steps=500", 6e-3, "1")
+# The pairs hold a model at AdamW's best rate, and Muon's best rate.
+MUON_MODELS = (
+    (SHORT_SMALL, 2.4e-2),
+    (Model(f"{MEDIUM_LLAMA} steps=500", 3e-3, "1"), 1.2e-2),
+    (Model(f"{LARGE_LLAMA} steps=200", 1.5e-3, "1"), 1.2e-2),
+    (Model("workload=new_pythia steps=400 batch=16 ranks=4", 4e-3, "1"), 8e-3),
+    (Model("workload=new_gpt2 steps=400 ranks=4", 2e-3, "1"), 8e-3),
+)
 LINEAR = Model("workload=linear_regression", 1e-2)
 RATE_FACTORS = (1, 1 / 5, 1 / 30)
 # These are the defaults of Hugging Face's Trainer, which takes 8 sequences per rank.
@@ -203,8 +219,12 @@ SUITES = {
         for line in model.rate_search("dense")
     ],
     "muon": [
-        *SMALL_MUON.rate_search("muon"),
-        *against_dense("method=muon", SMALL, MEDIUM, rate_factor=SMALL_MUON.rate / SMALL.rate),
+        *(line for model, rate in MUON_MODELS for line in muon_and_adamw(model, rate)),
+        *(
+            SHORT_SMALL.line(f"{RECOMMENDED} {ranks} {rule}")
+            for ranks in ("ranks=16", "skew=1")
+            for rule in ("", "muon=1 lr=2.4e-2")
+        ),
     ],
     # At equal tokens. A third of the steps sends a third of the bytes that the table shows.
     "fewest_bytes": [

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from ..convergence.suites import (
     ADAPTIVE,
+    ADAPTIVE_MUON,
     DILOCO,
     MULOCO,
     RECOMMENDED,
@@ -25,12 +26,14 @@ DDP = f"method=dense lr=6e-3 steps=800 {SEED}"
 # scape runs with `overlap_backward=True`, which gives this small model one bucket.
 SCAPE = f"buckets=1 {SEED}"
 AS_IN_README = f"{SCAPE} {RECOMMENDED} lr=6e-3 steps=800"
-# Each schedule is so long that it ends a little below the last target on seed 1. The adaptive
-# recipe's are the fastest of two or three lengths on this seed.
+MUON = f"{ADAPTIVE_MUON} lr=2.4e-2 {SEED}"
+# Each schedule is so long that it ends a little below the last target on seed 1. SparseAdamW's
+# with the adaptive recipe are the fastest of two or three lengths on this seed.
 RUNS = {
     FAST: [
         DDP,
         f"{MULOCO} overlap=1 steps=1000 {SEED}",
+        f"{MUON} steps=520",
         f"{SCAPE} {ADAPTIVE} lr=6e-3 steps=800",
         AS_IN_README,
         f"{DILOCO} overlap=1 steps=2000 {SEED}",
@@ -39,6 +42,7 @@ RUNS = {
     SLOW: [
         DDP,
         f"{MULOCO} overlap=8 steps=1300 {SEED}",
+        f"{MUON} steps=800",
         f"{SPARSELOCO} steps=1600 {SEED}",
         f"{SCAPE} {ADAPTIVE} lr=6e-3 steps=900",
         f"{SCAPE} {RECOMMENDED_SLOW_LINK} lr=1.2e-2 steps=900",

@@ -125,7 +125,8 @@ def report(args: argparse.Namespace) -> None:
             return
     if runs["dense"]["ranks"] != runs["scape"]["ranks"]:
         raise SystemExit(f"The runs in {args.out} differ in their number of ranks.")
-    comparison = scape.Comparison(*(curves_of(runs, key) for key in KEYS))
+    training, validation = (curves_of(runs, key) for key in KEYS)
+    comparison = scape.Comparison(training, validation)
     print(comparison)
     save(comparison.plot(), args.out / "finetune.svg")
 

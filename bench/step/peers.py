@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
+from unittest import mock
 
 import scape
 import torch
@@ -30,6 +31,14 @@ class Training:
     update: Callable[[], object]  # what follows the backward pass
 
 
+class Float32Muon(torch.optim.Muon):  # type: ignore[misc]
+    """torch's Muon iterates in bfloat16, which takes seconds per matrix on most CPUs."""
+
+    def step(self) -> None:
+        with mock.patch("torch.bfloat16", torch.float32):
+            super().step()
+
+
 def dense(model: torch.nn.Module, method: str, bucket_mib: int | None) -> Training:
     buckets = {"bucket_cap_mb": bucket_mib} if bucket_mib else {}
     ddp = DistributedDataParallel(model, gradient_as_bucket_view=method != DEFAULTS, **buckets)
@@ -41,7 +50,7 @@ def dense(model: torch.nn.Module, method: str, bucket_mib: int | None) -> Traini
     if method == ZERO:
         optimizer = ZeroRedundancyOptimizer(weights, torch.optim.AdamW, fused=True)
     elif method == MUON:
-        optimizer = torch.optim.Muon(weights)
+        optimizer = (torch.optim.Muon if weights[0].is_cuda else Float32Muon)(weights)
     else:
         optimizer = torch.optim.AdamW(masters or weights, fused=True)
     for master in masters:

@@ -42,7 +42,7 @@ RUNS = {
     SLOW: [
         DDP,
         f"{MULOCO} overlap=8 steps=1300 {SEED}",
-        f"{MUON} steps=800",
+        f"{MUON} steps=700",
         f"{SPARSELOCO} steps=1600 {SEED}",
         f"{SCAPE} {ADAPTIVE} lr=6e-3 steps=900",
         f"{SCAPE} {RECOMMENDED_SLOW_LINK} lr=1.2e-2 steps=900",

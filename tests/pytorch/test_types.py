@@ -24,6 +24,7 @@ def test_options_has_the_optimizers_arguments_and_their_types():
     others = "params", "lr", "betas", "eps", "weight_decay", "model", *TORCH_FLAGS
     wanted = {name: each.annotation for name, each in arguments.items() if name not in others}
     listed = {name: kind.__forward_arg__ for name, kind in scape.Options.__annotations__.items()}
-    for name in OF_INTEGRATIONS.split():
+    of_muon = inspect.getfullargspec(scape.SparseMuon.__init__).kwonlyargs
+    for name in *OF_INTEGRATIONS.split(), *of_muon:
         del listed[name]
     assert listed == wanted

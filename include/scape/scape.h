@@ -72,6 +72,7 @@ typedef enum {
 typedef struct scape_optimizer scape_optimizer;
 
 //! A row-major tensor of shape (layers, rows, columns). Start from SCAPE_TENSOR().
+// NOLINTNEXTLINE(clang-analyzer-optin.performance.Padding): the ABI appends new fields.
 typedef struct scape_tensor {  // nvcc 13 cannot compile a vector of a struct without a tag.
   size_t size;                 //!< sizeof(scape_tensor), which lets later releases append fields.
   char const* name;  //!< Identifies the tensor in errors and checkpoints. NULL uses its index.

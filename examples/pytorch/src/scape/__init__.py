@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Sparse, quantized optimizers that replace DDP and AdamW on slow links.
 
-`SparseAdamW`, `SparseMuon` and `SparseAdamS` take the place of DistributedDataParallel and the optimizer:
+`SparseAdamW`, `SparseMuon` and `SparseAdamS` replace DistributedDataParallel and the optimizer:
 
     model = GPT(config)  # not wrapped
     opt = scape.SparseAdamW(model.parameters(), lr, betas, recipe="recommended", model=model)

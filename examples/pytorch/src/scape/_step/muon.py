@@ -58,11 +58,8 @@ class LocalMuon:
         self._settings = [MuonSettings.of(g, each.density < 1) for g, each in zip(groups, settings)]
         for p in (p for each in self._sets for p in each.parameters if p.listed):
             wanted = groups[p.group]["use_muon"]
-            if (
-                wanted is not None
-                and wanted != bool(p.muon_shape)
-                and p.tensor.dim() > 1 < p.length
-            ):
+            is_matrix = p.tensor.dim() > 1 and p.length > 1
+            if is_matrix and wanted is not None and wanted != bool(p.muon_shape):
                 raise ValueError(
                     f"scape: parameter '{p.name}' cannot move between Muon and AdamW; restore its "
                     'group\'s "use_muon", or make a new optimizer'

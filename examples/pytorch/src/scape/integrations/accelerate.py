@@ -45,7 +45,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             and sparsity warm-up. `total_steps` is the run's number of optimizer steps, the last of
             which delivers a delayed step. It is also known if `prepare` gets, with the optimizer, a
             OneCycleLR or a Transformers schedule that has an end.
-            `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` one file
+            `optimizer_class` may be scape.SparseMuon or scape.SparseAdamS.
+            With `consolidate_checkpoints=True` one file
             holds the optimizer's state, and one rank gathers it while the others wait.
     """
 

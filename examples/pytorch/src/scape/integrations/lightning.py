@@ -56,7 +56,8 @@ class ScapeStrategy(CheckpointingStrategy):
     Args:
         **options: keyword arguments of scape.SparseAdamW, such as `density=0.05`. Without `recipe`,
             `damping`, `ramp_steps` and `delay`, a sparse run gets the recommended recipe.
-            `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` the
+            `optimizer_class` may be scape.SparseMuon or scape.SparseAdamS.
+            With `consolidate_checkpoints=True` the
             .ckpt file always holds the optimizer's state, and with False never. DDPStrategy's
             arguments for launching, such as `timeout` and `start_method`, are passed on.
     """

@@ -56,7 +56,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     Args:
         scape: keyword arguments of scape.SparseAdamW, such as {"density": 0.05}. Without `recipe`,
             `damping`, `ramp_steps` and `delay`, a sparse run gets the recommended recipe.
-            `optimizer_class` may be scape.SparseAdamS. With `consolidate_checkpoints=True` one file
+            `optimizer_class` may be scape.SparseMuon or scape.SparseAdamS.
+            With `consolidate_checkpoints=True` one file
             holds the optimizer's state, and one rank gathers it while the others wait.
     """
 

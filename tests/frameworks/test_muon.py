@@ -14,7 +14,10 @@ def train_and_resume(folder, framework):
     script, file = RUNS[framework]
     whole = script(folder / "whole", MUON)
     assert torch.equal(script(folder / "resumed", MUON, folder / "whole" / file), whole)
-    assert not torch.equal(script(folder / "other", {**MUON, "momentum": 0.9}), whole)
+    # A run that repeats one row has nearly equal updates at any momentum, which 4 bits would hide.
+    exact = {**MUON, "wire": "float32"}
+    low, high = (script(folder / str(m), {**exact, "momentum": m}) for m in (0.5, 0.9))
+    assert not torch.equal(low, high)
 
 
 @pytest.mark.parametrize("framework", RUNS)
